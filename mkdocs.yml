@@ -149,6 +149,7 @@ nav:
           - agents/memory.md
       - Protocols:
           - agents/mcp.md
+          - agents/coding-teams.md
           - agents/a2a.md
       - Coordination:
           - coordination/consensus.md

@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from coordq.coordination.plans.milestones import PlanMilestone as PlanMilestone
     from coordq.coordination.plans.model import PlanChange as PlanChange
     from coordq.coordination.plans.model import PlanConflict as PlanConflict
+    from coordq.coordination.plans.model import PlanEvent as PlanEvent
+    from coordq.coordination.plans.model import PlanEvents as PlanEvents
     from coordq.coordination.plans.plan import AsyncPlan as AsyncPlan
     from coordq.coordination.plans.plan_copy import AsyncPlanCopy as AsyncPlanCopy
     from coordq.coordination.plans.plan_view import PlanView as PlanView
@@ -203,6 +205,8 @@ _MODULE_OF = {
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",
     "PlanConflict": "coordq.coordination.plans.model",
+    "PlanEvent": "coordq.coordination.plans.model",
+    "PlanEvents": "coordq.coordination.plans.model",
     "PlanInfo": "coordq.coordination.plans.calls",
     "PlanItem": "coordq.coordination.plans.items",
     "PlanMilestone": "coordq.coordination.plans.milestones",

@@ -20,7 +20,7 @@ local REMEMBERED_S = 86400
 local id, entry = item_task_of(ARG.plan, ARG.item)
 if id ~= ARG.task_id then return 1 end
 local key = item_tasks_key(ARG.plan)
-redis.call('HDEL', key, 'item:' .. ARG.item, id, 'cost:' .. id)
+redis.call('HDEL', key, 'item:' .. ARG.item, id, 'cost:' .. id, 'item-of:' .. id)
 redis.call('ZREM', starts_key(ARG.plan), ARG.item)
 if ARG.removed == '1' then
   redis.call('SET', removed_key(ARG.item, entry), '1', 'EX', REMEMBERED_S)

@@ -29,6 +29,7 @@ if driver and driver ~= ARG.id and driver ~= ARG.replaces then return { driver, 
 if driver ~= ARG.id then
   redis.call('HSET', key, 'driver', ARG.id)
   redis.call('HSET', key, 'driver_tenant', ARG.tenant, 'driver_has_budget', ARG.has_budget)
+  if ARG.tenant ~= '' then redis.call('HSET', key, 'has_tenant', 1) end
   -- Mark the plan as unfinished, so that it does not expire before the new driver has succeeded.
   -- See plans/lib/expiry.
   redis.call('HDEL', key, 'finished_at')

@@ -10,9 +10,10 @@ ARGV[4]  entry     the new task's ID and details, in the format of plan_tasks/li
 ARGV[5]  order_version  the plan's `order_version` field ("" if unset), read before the caller
                         decided that the item is ready. It reveals later changes to dependencies
 ARGV[6]  own_ttl   "1" if the user chose the result TTL, or "" to delete the result with the plan
-ARGV[7]  spawn     a spawn request (see tasks/lib/spawn) if the caller is a running task, else ""
-ARGV[8]  on_full   what to do if the queue is full, as in tasks/enqueue
-ARGV[9...] groups  the task to create, in the format of tasks/enqueue. It must have no unique key
+ARGV[7]  tenant    the task's tenant, or ""
+ARGV[8]  spawn     a spawn request (see tasks/lib/spawn) if the caller is a running task, else ""
+ARGV[9]  on_full   what to do if the queue is full, as in tasks/enqueue
+ARGV[10...] groups  the task to create, in the format of tasks/enqueue. It must have no unique key
 
 Returns  the reply of tasks/enqueue or tasks/spawn, or one of these if nothing was changed:
          {"started", id}  the item already has the task `id`
@@ -45,6 +46,7 @@ if groups[1].refusal then
 end
 if answer[1] == 'ok' and answer[2] == ENQUEUED.CREATED then
   if ARG.own_ttl == '' then remember_task(ARG.plan, string.sub(ARG.entry, 1, LENGTH.ID)) end
+  if ARG.tenant ~= '' then redis.call('HSET', KEYS[1] .. 'plan:' .. ARG.plan, 'has_tenant', 1) end
   store_item_task(ARG.plan, ARG.item, ARG.entry, now)
 end
 return answer

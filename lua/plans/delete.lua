@@ -33,6 +33,7 @@ for _, kind in ipairs({
   'conflict-ids',
   'old-conflict-ids',
   'drivers',
+  'events',
   'item-tasks',
   'starts',
   'refreshed',

@@ -16,6 +16,7 @@ ARGV[7]  edits      how many edits the delta has
 ARGV[8]  reorders   1 if the delta reopens an item or changes its dependencies (`after`), else 0
 ARGV[9]  follows    1 if the delta only updates items to match the states of their tasks, or 0 for a
                     real edit, which cancels the plan's expiry
+ARGV[10] events     the delta's events, one on each line; see plan_tasks/lib/item_events
 
 Returns  {"deleted"} or {"missing"} if the plan does not exist. Otherwise:
          {status, id, generation, snapshot, size, sealed, last, read, {delta, ...}}
@@ -34,6 +35,7 @@ page, the call stores a duplicate, which replicas ignore.
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only
+--- @include plan_tasks/lib/item_events
 --- @include plan_tasks/lib/plan_changed
 local plan = load_plan(ARG.name)
 local PAGE_ENTRIES = 256
@@ -103,6 +105,9 @@ end
 local function note_edit()
   if ARG.reorders == '1' then redis.pcall('HINCRBY', plan.key, 'order_version', 1) end
   note_plan_change(ARG.name)
+  for event in string.gmatch(ARG.events, '[^\n]+') do
+    item_events.add(ARG.name, event)
+  end
   if plan.finished_at and ARG.follows == '0' then redis.call('HDEL', plan.key, 'finished_at') end
 end
 

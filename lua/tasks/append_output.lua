@@ -24,16 +24,27 @@ if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 -- the handler has returned.
 if bytes_above(FILL_LEVEL.RESERVE) == 0 then redis.call('PERSIST', KEYS[1] .. 'lease') end
 local task_id = string.sub(ARG.member, 1, LENGTH.ID)
+
+local function blockers_of(progress)
+  return string.match(progress, '"blockers": ?(%[.-"%])')
+end
+
 if ARG.progress ~= '' then
   local key = KEYS[1] .. 'progress:' .. task_id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
-  local is_new = is_wanted and redis.call('MGET', key)[1] ~= ARG.progress
+  local blockers = blockers_of(ARG.progress)
+  local before = (is_wanted or blockers) and redis.call('MGET', key)[1] or ''
+  local is_new = is_wanted and before ~= ARG.progress
+  local has_new_blockers = blockers and blockers ~= blockers_of(before)
   redis.call('SET', key, ARG.progress, 'PX', KEPT_MS)
-  if is_new then
+  if is_new or has_new_blockers then
     --- @include tasks/lib/record
     --- @include lib/event
+    --- @include plan_tasks/lib/item_events
     local task = load_record(task_id)
-    if task then add_event(task_id, 'progress', task, ARG.progress) end
+    if task and is_new then add_event(task_id, 'progress', task, ARG.progress) end
+    local plan = task and has_new_blockers and option(task, OPTION.PLAN)
+    if plan then item_events.add_for_task(plan, task_id, 'blocked', task.worker) end
     write_events()
   end
 end

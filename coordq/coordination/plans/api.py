@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
@@ -14,18 +15,22 @@ from coordq.base.process_local import ProcessLocal
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
+from coordq.coordination.plans.model import PlanEvents
 from coordq.coordination.plans.plan import AsyncPlan
 from coordq.coordination.plans.plan_copy import AsyncPlanCopy, read_copy
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
+from coordq.coordination.plans.tasks.calls import set_driver
 from coordq.coordination.plans.tasks.driver_handover import check_handover, last_driver
+from coordq.coordination.plans.tasks.events import wait_for_events
+from coordq.coordination.plans.tasks.model import LastDriver
 from coordq.coordination.plans.tasks.parent import ItemParent
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of, run_in_thread
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import Conflict, InvalidInput, InvalidOption, NotFound
 from coordq.work.claims.calls import free_plan_results
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import AsyncTaskHandle
@@ -109,6 +114,26 @@ class AsyncPlansAPI(AsyncAPIBase):
         """
         return await read_copy(self._engine, name)
 
+    async def wait(
+        self, name: str, *, after: str | None = None, timeout: Duration | None = None
+    ) -> PlanEvents:
+        """Waits until an item of a plan ends, fails an attempt, is blocked or loses its agent.
+
+        No worker or supervisor is needed, since the wait itself frees items whose lease has
+        expired. Redis keeps a plan's newest 1,000 events, and one call returns up to 100.
+
+        Args:
+            after: The `cursor` of the previous call. Without it, only later events are returned.
+            timeout: Seconds after which the call returns without events. None waits forever.
+
+        Raises:
+            InvalidInput: The name or the cursor is not valid (`invalid-name`, `invalid-cursor`).
+            NotFound: The plan does not exist (`plan-not-found`).
+        """
+        timeout_s = arguments.timeout("timeout", timeout)
+        plan = first_cursor(name, self._shards)
+        return await wait_for_events(self._engine, plan, after, timeout_s)
+
     async def run(
         self, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
     ) -> AsyncTaskHandle[dict[str, str]]:
@@ -156,6 +181,11 @@ class AsyncPlansAPI(AsyncAPIBase):
         handle: AsyncTaskHandle[Any] = await self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )
+        if tenant:
+            # Close the plan to restricted tokens now, and not only when a worker starts the task.
+            driver = LastDriver(handle.id, str(tenant), has_budget)
+            with suppress(Conflict, NotFound):  # The task reports these errors.
+                await self._engine.run(set_driver(cursor.shard, name, driver, replaces=last.id))
         return handle
 
     async def list(self) -> list[PlanInfo]:

@@ -111,12 +111,17 @@ def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanO
     return _call("plans/create", cursor, lambda reply: PlanOptions(*reply), *args)
 
 
+EVENTS_PER_DELTA: Final = 100
+"""How many events one delta reports, which keeps the call short."""
+
+
 def exchange(
     cursor: PlanCursor,
     delta: bytes = b"",
     edits: int = 0,
     *,
     reorders: bool = False,
+    events: Sequence[str] = (),
     only_follows_tasks: bool = False,
 ) -> Call[DeltaPage]:
     """Appends `delta`, if given, and reads the deltas that follow the cursor."""
@@ -148,6 +153,7 @@ def exchange(
         "edits": edits,
         "reorders": int(reorders),
         "follows": int(only_follows_tasks),
+        "events": "\n".join(events[:EVENTS_PER_DELTA]),
     }
     return named_call("plans/exchange", cursor.shard, args, read)
 

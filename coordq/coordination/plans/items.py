@@ -91,6 +91,12 @@ class PlanItem(StateHandle):
     """The items that must be done before this one starts. Concurrent changes merge like a set."""
     task_id = _ItemField[str | None](None)
     """The ID of the task that was started for the item. `plan.start` sets it."""
+    round = _ItemField(1)
+    """Starts at 1, and grows each time that the item is reopened after it has started."""
+    reason = _ItemField("")
+    """Why the item was reopened. Set it in the edit that reopens the item."""
+    earlier_task_id = _ItemField[str | None](None)
+    """The ID of the task of the previous round."""
 
     @property
     def id(self) -> str:
@@ -143,11 +149,13 @@ class PlanItem(StateHandle):
         """Whether an item or field in `reads` has changed since it was read, or is itself stale."""
         return bool(self.reads) and self._replica.is_stale(self.id)
 
-    def update(self, **values: Any) -> None:
+    def update(self, **values: Any) -> list[str]:
         """Changes attributes in one edit, which others see whole or not at all.
 
         `status="todo"` reopens an item that has been started: once its task has ended, the item can
-        run again with its current arguments. Unstarted dependents wait for the new task.
+        run again with its current arguments. Unstarted dependents wait for the new task. If you
+        hold a dependent, as its task or as the agent that has claimed it, that dependent and the
+        items between the two are repeated too.
 
         Args:
             **values: None restores the default of an attribute. `description` replaces the whole
@@ -156,14 +164,19 @@ class PlanItem(StateHandle):
                 `reads` names the items (`"design"`) or fields (`"design/status"`) that the item is
                 based on. The item is `stale` once they change, until `reads` is given again.
 
+        Returns:
+            The IDs of the started dependents that will not be repeated, if the edit reopens the
+            item. To repeat them, reopen them too.
+
         Raises:
+            Refused: Items would wait for each other (`dependency-cycle`).
             Conflict: The item has been started, and its task would ignore the change.
             InvalidInput: A value is not valid (`invalid-plan-edit`).
             NotFound: The plan has no such item (`plan-item-not-found`).
             PayloadTooLarge: The edit is larger than 256 KiB.
         """
         with self._state(to_edit=True) as state:
-            self._replica.edit(list(item_writes(self._replica.generation, state, values)))
+            return self._replica.edit(list(item_writes(self._replica.generation, state, values)))
 
     def add_after(self, *items: str | PlanItem) -> None:
         """Adds items to `after`, keeping the existing dependencies.
@@ -172,6 +185,7 @@ class PlanItem(StateHandle):
             InvalidInput: An argument is this item itself, or is not an item ID
                 (`invalid-plan-edit`).
             NotFound: This item was removed (`plan-item-not-found`).
+            Refused: Items would wait for each other (`dependency-cycle`).
         """
         # Hold the lock, so that no remote edit arrives between reading and writing `after`.
         with self._state(to_edit=True):

@@ -36,6 +36,11 @@ def plan_starts(root: str, name: str) -> str:
     return f"{root}plan-starts:{name}"
 
 
+def plan_events(root: str, name: str) -> str:
+    """The capped STREAM of what has happened to a plan's items. See plan_tasks/lib/item_events."""
+    return f"{root}plan-events:{name}"
+
+
 def plan_refreshed(root: str, name: str) -> str:
     """The expiring STRING that lets only one replica at a time copy task states to plan items."""
     return f"{root}plan-refreshed:{name}"

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordq.base.json_fields import JSONFields
+from coordq.errors import NotFound
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,3 +73,41 @@ class PlanConflict(JSONFields):
     at_ms: int = 0
     """When `lost_by` made the write, in milliseconds since 1970."""
     other: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanEvent(JSONFields):
+    """Something that has happened to an item, as `client.plans.wait` reports it."""
+
+    item: str
+    kind: str
+    """What has happened.
+
+    - `done`, `failed` or `cancelled`: The item's task has ended, or an agent has set that status.
+    - `blocked`: The item's agent has reported a blocker, or its task waits for an approval.
+    - `retrying`: An attempt has failed, and the item will be tried again.
+    - `released`: The item's agent has given the item up.
+    - `lost`: The item's agent has died, or its lease has expired.
+    """
+    agent: str
+    """The agent that had claimed or edited the item. It is "" for the task of a worker."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanEvents(JSONFields):
+    """The answer of `client.plans.wait`."""
+
+    events: tuple[PlanEvent, ...]
+    """The events, oldest first. There are none if the wait has timed out."""
+    cursor: str
+    """Pass this as `after` to the next call, so that no event is missed."""
+
+
+def plan_not_found(name: str) -> NotFound:
+    """Returns the error for a plan that does not exist."""
+    return NotFound(
+        f"There is no plan {name!r}. It may have expired or been deleted. "
+        "`client.plans.open` creates a new one.",
+        code="plan-not-found",
+        name=name,
+    )

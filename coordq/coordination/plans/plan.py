@@ -33,6 +33,7 @@ from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
 from coordq.coordination.plans.tasks.claim_tasks import claim_args, claim_options
+from coordq.coordination.plans.tasks.claimed_item import AsyncClaimedItem
 from coordq.coordination.plans.tasks.forecast import forecast_item
 from coordq.coordination.plans.tasks.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.item_updates import next_start
@@ -40,6 +41,7 @@ from coordq.coordination.plans.tasks.model import (
     CLAIM_TASK,
     ENDED_STATUSES,
     FREE_STATUSES,
+    RESTRICTED_EDITOR,
     ItemStart,
     ItemTask,
     PlanReorderedError,
@@ -68,7 +70,7 @@ from coordq.work.claims.model import make_claimant
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
-from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.option_table import PRIORITIES
 from coordq.work.tasks.option_values import to_unix_ms
@@ -401,14 +403,14 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                 args = claim_args(fields, self.name)
                 request = self._tasks.task_request(CLAIM_TASK, args, options)
                 with suppress(PlanReorderedError):
-                    result = await self._tasks.start_task(start, request)
+                    result = await self._start_task(start, request)
                     task = await self._started_task(name, result)
         held = await self._tasks.claim(task, me.name, me.lease_ms) if task.is_claim else None
         # Ignore errors while updating the item, because the caller must still receive its claim. A
         # later refresh will update the item.
         with suppress(CoordqError):
             await self._follow([name])
-        return AsyncClaimedTask(self._client, held) if held else None
+        return AsyncClaimedItem(self._client, held, self) if held else None
 
     async def _prepare_start(
         self, item: str | PlanItem, *, again: bool
@@ -481,6 +483,19 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         options = {"result_ttl": PLAN_ITEM_KEPT_S, **options}
         request = self._tasks.task_request(item["task"], item["args"], options)
         check_not_reserved(item["task"])
+        return await self._start_task(start, request)
+
+    async def _start_task(self, start: ItemStart, request: TaskRequest) -> EnqueueResult:
+        # The register is written in the same edit as the token's changes, so a replica that has
+        # those changes also has the register.
+        editor = self.register(RESTRICTED_EDITOR).get()
+        if editor and request.template.spec.tenant:
+            raise InvalidInput(
+                f"The restricted token {editor!r} has edited the plan, so no item can run for a "
+                f"tenant. Check the items, then call plan.register({RESTRICTED_EDITOR!r}).set('').",
+                code="invalid-plan-edit",
+                item=start.item,
+            )
         return await self._tasks.start_task(start, request)
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:

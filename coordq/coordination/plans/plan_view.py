@@ -48,12 +48,15 @@ class PlanView:
             self.update({item: values})
             return PlanItem(self._replica, item)
 
-    def update(self, items: Mapping[str, Mapping[str, Any] | None]) -> None:
+    def update(self, items: Mapping[str, Mapping[str, Any] | None]) -> list[str]:
         """Adds, changes and removes items in one edit, which others see whole or not at all.
 
         Args:
             items: Maps item IDs to the values to set, or to None to remove the item. A new id adds
                 an item.
+
+        Returns:
+            The started dependents of reopened items that will not be repeated.
 
         Raises:
             CoordqError: The errors of `PlanItem.update` and `remove`. Nothing is changed then.
@@ -69,7 +72,7 @@ class PlanView:
                 if not state.exists:
                     writes.append(FieldWrite(item, "exists", "set", value=True))
                 writes += item_writes(generation, state, values)
-            self._replica.edit(writes)
+            return self._replica.edit(writes)
 
     def remove(self, item: str | PlanItem) -> None:
         """Removes an item; concurrent edits of it become conflicts.

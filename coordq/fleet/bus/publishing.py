@@ -238,7 +238,7 @@ def results(
             raise AgentNotFound(
                 f"There is no agent {agent!r} that messages could be sent to: check the name, "
                 "and wait until its first worker has started. Without a worker, "
-                "subscribe to its mailbox.",
+                "subscribe to its mailbox, or use `coordq agent register`.",
                 agent=agent,
                 ids=[other.id for other in replies if other.unknown],
             )

@@ -13,6 +13,7 @@ from coordq.base import settings
 from coordq.engine.embedded.data_dir import default_path
 from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused, StaleClaim
 from coordq.fleet.agents.model import check_agent_name
+from coordq.interfaces.agent_notices import offline_notice
 from coordq.interfaces.mcp.answer_size import fit, part_of
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.held_claims import unfinished_claims
@@ -208,6 +209,7 @@ async def task_claim(
                 wait=wait_s,
             ),
             wait,
+            agent=me.name,
         )
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
     answer |= without_empty(unfinished=unfinished)
@@ -355,7 +357,11 @@ async def message_send(
     sent = await ctx.client.bus.publish(
         channel, body, sender=await ctx.own_name(agent), on_full="reject"
     )
-    return {"id": sent.id, "receivers": sent.receivers}
+    answer: Answer = {"id": sent.id, "receivers": sent.receivers}
+    if channel.startswith("@"):
+        with suppress(CoordqError):  # The message has been sent.
+            answer |= without_empty(note=offline_notice(await ctx.client.agents.get(channel[1:])))
+    return answer
 
 
 async def message_read(

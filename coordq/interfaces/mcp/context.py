@@ -15,6 +15,7 @@ from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, StaleCla
 from coordq.fleet.agents.calls import reserve_name
 from coordq.fleet.agents.directory import EXTERNAL
 from coordq.interfaces.mcp import names
+from coordq.interfaces.mcp.mailbox import MessageAnnouncer
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import permission_denied
 
@@ -134,6 +135,7 @@ class ToolContext:
     """Callbacks that run after the tool has returned, for irreversible actions such as acks."""
     claimable: Collection[str] = ()
     """The task names that MCP clients may claim even though workers declare them."""
+    announcer: MessageAnnouncer = field(default_factory=MessageAnnouncer)
     holders: list[str] = field(default_factory=list)
     """The agents that hold the claims used in this call.
 
@@ -146,12 +148,20 @@ class ToolContext:
         """The caller's policy. Tools must start and read tasks only through this policy."""
         return CallerPolicy(self.client, self.caller, serves_outside_agents=True)
 
-    async def wait_for(self, take: Callable[[float], Awaitable[T]], wait_s: float) -> T:
-        """Polls `take` until it returns a value, `wait_s` elapses or the call is cancelled."""
+    async def wait_for(
+        self, take: Callable[[float], Awaitable[T]], wait_s: float, *, agent: str = ""
+    ) -> T:
+        """Polls `take` until it returns a value, `wait_s` elapses or the call is cancelled.
+
+        A new message to `agent` ends the wait too.
+        """
+        has_mailbox = agent and not self.caller.tenant
         deadline = monotonic() + wait_s
         while True:
             taken = await take(min(POLL_S, max(0, deadline - monotonic())))
             if taken or monotonic() >= deadline or self.cancelled.is_set():
+                return taken
+            if has_mailbox and await self.announcer.has_new_message(self.client, agent):
                 return taken
 
     @property

@@ -14,6 +14,7 @@ from coordq.fleet.bus.channel import shard_of_channel
 from coordq.fleet.topology.current import get_stand_ins
 from coordq.interfaces.mcp.answer_size import CONTENT_MAX, encode, part_of
 from coordq.interfaces.mcp.tool import Answer, without_empty
+from coordq.interfaces.text_format import format_age, format_time
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -58,7 +59,35 @@ def fill_answer(deliveries: Sequence[AsyncDelivery], cursor: str) -> tuple[Answe
 
 def _envelope(delivery: AsyncDelivery) -> Answer:
     message = delivery.message
-    return without_empty(sender=message.sender, kind=message.kind, channel=delivery.topic)
+    return without_empty(
+        sender=message.sender,
+        kind=message.kind,
+        channel=delivery.topic,
+        sent_at=format_time(message.sent_ms),
+        age=format_age(message.sent_ms),  # A model does not know what time it is.
+    )
+
+
+class MessageAnnouncer:
+    """Lets each new message end one waiting call of its receiver, even if it then stays unread."""
+
+    def __init__(self) -> None:
+        self._announced: dict[str, list[tuple[int, int]]] = {}
+        """For each agent with unread messages, the state of its channels when a wait last ended."""
+
+    async def has_new_message(self, client: AsyncClient, agent: str) -> bool:
+        """Returns whether the agent has an unread message that has not ended a wait yet."""
+        if not await count_unread(client, agent):
+            self._announced.pop(agent, None)
+            return False
+        channels = []
+        for name in (f"@{agent}", BROADCASTS):
+            with suppress(NotFound):
+                channel = await client.bus.channel(name)
+                channels.append((channel.used_ms, channel.published))
+        earlier = self._announced.get(agent)
+        self._announced[agent] = channels
+        return earlier is None or not set(channels) <= set(earlier)
 
 
 async def count_unread(client: AsyncClient, agent: str) -> int:

@@ -16,30 +16,40 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from pydantic import Field
 
 from coordq.base.wording import did_you_mean
-from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.crdt.replica import draft_plan
 from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.tasks.readiness import readiness_error, waiting_items
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
+from coordq.interfaces.agent_notices import not_repeated_notice
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import task_result
-from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
-from coordq.interfaces.policy.plans import check_edit, check_start, edit_lock
+from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, Wait, without_empty
+from coordq.interfaces.policy.plans import (
+    check_edit,
+    check_plan,
+    check_start,
+    edit_lock,
+    sign_edits,
+)
 from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.items import PlanItem
+    from coordq.coordination.plans.model import PlanEvents
     from coordq.coordination.plans.plan import AsyncPlan
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.api import AsyncClaimedTask
 
 CONFLICTS_SHOWN: Final = 5
 REASONS_SHOWN: Final = 5
+OUTCOMES_SHOWN: Final = 10
 OUTCOME_CHARS: Final = 2000
 _CONFLICT_FIELDS: Final = ("kind", "item", "field", "other", "kept", "lost", "lost_by")
 _SUMMARY_FIELDS: Final = ("id", "title", "status", "assignee", "after")
+_ROUND_FIELDS: Final = ("round", "reason")
 
 
 async def plan_show(
@@ -50,14 +60,27 @@ async def plan_show(
     status: Annotated[str, "Only items with this status."] = "",
     offset: Annotated[int, Field(ge=0)] = 0,
     limit: Annotated[int, Field(ge=1, le=500)] = 50,
+    wait: Wait = 0,
+    cursor: Annotated[str, "From the previous answer, so that you miss no event."] = "",
+    agent: AgentName = "",
 ) -> Answer:
-    """Show the items of a shared plan, their status, and the latest conflicts between edits."""
+    """Show the items of a shared plan, their status, and the latest conflicts between edits.
+
+    With `wait`, first wait until an item ends, fails, is blocked or loses its agent.
+    """
     if not plan:
-        return {"plans": [summary.name for summary in await ctx.client.plans.list()]}
+        names = [summary.name for summary in await ctx.client.plans.list()]
+        return {"plans": [name for name in names if await ctx.policy.may_use_plan(name)]}
+    await check_plan(ctx.policy, plan)
+    # Read the events before the plan, so that the plan is at least as new as the cursor.
+    news = await _wait_for_events(ctx, plan, cursor, wait, ctx.agent_name(agent))
     copy = await ctx.client.plans.get(plan)
+    await check_plan(ctx.policy, plan, copy)
     waiting = waiting_items(copy)
+    events = await _describe_events(ctx, copy, news)
     if item:
         return without_empty(
+            **events,
             **await _masked_fields(ctx, copy[item]),
             waits_for=waiting.get(item),
             outcome=await _outcome(ctx, copy[item]),
@@ -67,15 +90,42 @@ async def plan_show(
     chosen = [entry for entry in items if status in {"", entry.status}]
     end = offset + limit
     answer = without_empty(
+        **events,
         counts=dict(Counter(entry.status for entry in items)),
         next_offset=end if len(chosen) > end else None,
         conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
     )
     answer["items"] = [
-        _fields(entry, _SUMMARY_FIELDS) | without_empty(waits_for=waiting.get(entry.id))
+        _fields(entry, _SUMMARY_FIELDS + (_ROUND_FIELDS if entry.round > 1 else ()))
+        | without_empty(waits_for=waiting.get(entry.id))
         for entry in chosen[offset:end]
     ]
     return answer
+
+
+async def _wait_for_events(
+    ctx: ToolContext, plan: str, cursor: str, wait_s: float, agent: str
+) -> PlanEvents:
+    news = await ctx.client.plans.wait(plan, after=cursor, timeout=0)
+
+    async def take(pause_s: float) -> PlanEvents | None:
+        later = await ctx.client.plans.wait(plan, after=news.cursor, timeout=pause_s)
+        return later if later.events else None
+
+    if news.events or not wait_s:
+        return news
+    return await ctx.wait_for(take, wait_s, agent=agent) or news
+
+
+async def _describe_events(ctx: ToolContext, plan: PlanView, news: PlanEvents) -> Answer:
+    """Returns the events with their items' results or blockers, which saves the lead a call."""
+    names = dict.fromkeys(event.item for event in news.events if event.item in plan)
+    outcomes = {name: await _outcome(ctx, plan[name]) for name in list(names)[:OUTCOMES_SHOWN]}
+    return {
+        "cursor": news.cursor,
+        "events": [without_empty(**event.to_json()) for event in news.events],
+        "outcomes": without_empty(**outcomes),
+    }
 
 
 async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
@@ -114,7 +164,7 @@ async def plan_edit(
         'Fields to set, by item id: {"docs": {"title": "Write the guide", "after": ["api"]}}. A '
         "new id adds an item, and null removes one. Fields: title, description, status (todo, "
         "done, cancelled), after, priority, assignee, capabilities, role, labels, estimate, "
-        "fields. An item that workers are to run has task and args.",
+        "fields, reason. An item that workers are to run has task and args.",
     ] = {},  # noqa: B006 - pydantic copies it
     start: Annotated[
         Sequence[str], Field(max_length=1000), "Then enqueue the tasks of these items, each once."
@@ -123,15 +173,19 @@ async def plan_edit(
 ) -> Answer:
     """Add, change or remove items of a shared plan. An error leaves it unchanged.
 
-    To work on an item, claim it with task_claim. To repeat an ended item, set it to todo.
+    To work on an item, claim it with task_claim. To repeat an item, set it to todo with a reason.
+    If it is an input of an item that you hold, yours and those between are repeated after it.
     """
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
+    await check_plan(ctx.policy, plan)
     async with edit_lock(ctx.client.engine, plan), await _open(ctx, plan, items, me) as replica:
+        await check_plan(ctx.policy, plan, replica)
+        sign_edits(ctx.policy, replica)
         _check_after(replica, items)
         await check_edit(ctx.policy, replica, items)
         try:
-            replica.update(items)
+            not_repeated = replica.update(items)
         except Conflict as error:
             if "id" not in error.facts:
                 raise
@@ -152,7 +206,8 @@ async def plan_edit(
             except CoordqError as error:
                 log_call(ctx.caller, "plan_edit", error.code, plan=plan, start=name)
                 refused[name] = {"code": error.code, "message": error.message}
-    return {"edited": len(items), **without_empty(started=started, not_started=refused)}
+    note = not_repeated_notice(not_repeated)
+    return {"edited": len(items), **without_empty(started=started, not_started=refused, note=note)}
 
 
 async def _open(
@@ -165,7 +220,7 @@ async def _open(
     """
     with suppress(NotFound):
         return await ctx.client.plans.open(plan, me=me, create=False)
-    draft = PlanView(Replica(me=me, peer=1, now_ms=lambda: 0))
+    draft = draft_plan()
     _check_after(draft, items)
     await check_edit(ctx.policy, draft, items)
     draft.update(items)
@@ -208,6 +263,7 @@ async def claim_item(
     ctx: ToolContext, me: AgentView, plan: str, item: str, *, lease: float, wait: float
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims the given item or the next matching item. Returns its task and the tool's answer."""
+    await check_plan(ctx.policy, plan)
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
         obstacle = readiness_error(replica, item, me) if item else None
         # Reject an item that cannot be claimed, unless the obstacle is an unmet dependency. Leave
@@ -216,15 +272,19 @@ async def claim_item(
             raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
 
         async def claim(pause_s: float) -> AsyncClaimedTask | None:
+            await check_plan(ctx.policy, plan, replica)
             task = await replica.claim(
                 item or ..., role=me.role, capabilities=me.capabilities, lease=lease
             )
             await asyncio.sleep(0 if task else pause_s)
             return task
 
-        if task := await ctx.wait_for(claim, wait):
+        if task := await ctx.wait_for(claim, wait, agent=me.name):
             claimed = replica[task.args["item"]]
-            hidden = {"status": None, "assignee": None, "task_id": None}
+            # The round and the reason of a reopened item are in the claim's `predecessor`.
+            hidden = dict.fromkeys(
+                ("status", "assignee", "task_id", "earlier_task_id", *_ROUND_FIELDS)
+            )
             fields = without_empty(**claimed.to_dict() | hidden)
             earlier = filter(None, map(replica.get, claimed.after))
             outcomes = {entry.id: await _outcome(ctx, entry) for entry in earlier}

@@ -15,7 +15,7 @@ from coordq.interfaces.mcp import agent_tools, memory_tools, plan_tools, task_to
 from coordq.interfaces.mcp.answer_size import fit, part_of
 from coordq.interfaces.mcp.context import CLOSE_S, StdioSession, ToolContext
 from coordq.interfaces.mcp.held_claims import explain_lost_claim
-from coordq.interfaces.mcp.mailbox import count_unread
+from coordq.interfaces.mcp.mailbox import MessageAnnouncer, count_unread
 from coordq.interfaces.mcp.tool import Answer, Tool
 from coordq.interfaces.policy.reporting import log_call, public_error
 from coordq.interfaces.policy.tokens import Caller
@@ -62,6 +62,7 @@ class ToolRunner:
         self._client: AsyncClient | None = None
         self._connecting = asyncio.Lock()
         self.session: StdioSession | None = None
+        self._announcer = MessageAnnouncer()
         self._calls = BackgroundTasks()
         self._after_answers = BackgroundTasks()
         self._open: dict[asyncio.Event, tuple[Caller, object]] = {}
@@ -162,7 +163,13 @@ class ToolRunner:
         try:
             arguments = tool.check(raw_arguments)
             ctx = ToolContext(
-                await self.client(), caller, self.session, cancelled, after_answer, self._claimable
+                await self.client(),
+                caller,
+                self.session,
+                cancelled,
+                after_answer,
+                self._claimable,
+                self._announcer,
             )
             answer = await self._answer(tool, ctx, arguments)
         except CoordqError as error:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Final, Literal
 
@@ -20,7 +21,7 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.interfaces.mcp.context import ToolContext
-from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_empty
+from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, Wait, shortened, without_empty
 from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.reporting import public_task_error
 from coordq.work.flows.status.view import FlowView
@@ -62,21 +63,22 @@ async def task_enqueue(
     return {"id": handle.id, "created": handle.created}
 
 
-async def _has_ended_after(ctx: ToolContext, id: str, pause_s: float) -> bool:
-    await asyncio.sleep(pause_s)
-    subject = await get_task_or_flow(ctx.policy, id)
+async def _has_ended_within(ctx: ToolContext, subject: Task | FlowView, wait_s: float) -> bool:
+    api = ctx.client.tasks if isinstance(subject, Task) else ctx.client.flows
+    try:
+        with suppress(TaskFailed, TaskCancelled, FlowFailed):
+            await api.result(subject.id, timeout=wait_s)
+    except WaitTimeout:
+        return False
+    # Waiting for a result writes to Redis, so a read-only Redis user has to poll instead.
+    except RedisAccessDenied:
+        await asyncio.sleep(wait_s)
+        return _has_ended(await get_task_or_flow(ctx.policy, subject.id))
+    return True
+
+
+def _has_ended(subject: Task | FlowView) -> bool:
     return subject.state.ended if isinstance(subject, Task) else subject.ended
-
-
-async def _result(ctx: ToolContext, subject: Task | FlowView, wait: float) -> Any:
-    if isinstance(subject, Task):
-        return await ctx.client.tasks.result(subject.id, timeout=wait)
-    result = await ctx.client.flows.result(subject.id, timeout=wait)
-    if ctx.caller.is_restricted:
-        # Check the caller's access to the flow again. During the wait, a node may have spawned a
-        # task that the caller must not see.
-        await get_task_or_flow(ctx.policy, subject.id)
-    return result
 
 
 async def task_result(
@@ -85,28 +87,28 @@ async def task_result(
     id: TaskOrFlow,
     wait: Wait = 0,
     max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
+    agent: AgentName = "",
 ) -> Answer:
     """Get the result or the error of a task or flow. If it has not ended, this says why."""
     subject = await get_task_or_flow(ctx.policy, id)
+    if wait and not _has_ended(subject):
+        has_ended_within = partial(_has_ended_within, ctx, subject)
+        await ctx.wait_for(has_ended_within, wait, agent=ctx.agent_name(agent))
+        # This checks the caller's access again. During the wait, a node of a flow may have spawned
+        # a task that the caller must not see.
+        subject = await get_task_or_flow(ctx.policy, id)
     details = Answer()
-    has_ended = subject.state.ended if isinstance(subject, Task) else subject.ended
-    try:
-        # Asking for an unfinished task's result writes to Redis, so do that only if the caller
-        # wants to wait.
-        if wait or has_ended:
-            result = await _result(ctx, subject, wait)
+    # Asking for an unfinished task's result would write to Redis.
+    if _has_ended(subject):
+        api = ctx.client.tasks if isinstance(subject, Task) else ctx.client.flows
+        try:
+            result = await api.result(subject.id, timeout=0)
+        except (TaskFailed, TaskCancelled, FlowFailed) as error:
+            details["error"] = shortened(error.message, max_chars)
+        except WaitTimeout:  # It has just been retried.
+            pass
+        else:
             return {"state": "succeeded", "result": shortened(result, max_chars)}
-    except (TaskFailed, TaskCancelled, FlowFailed) as error:
-        details["error"] = shortened(error.message, max_chars)
-    except WaitTimeout:
-        pass
-    # Waiting for a result writes to Redis, so a read-only Redis user has to poll instead.
-    except RedisAccessDenied:
-        if not wait:
-            raise
-        await ctx.wait_for(partial(_has_ended_after, ctx, id), wait)
-        return await task_result(ctx, id=id, max_chars=max_chars)
-    subject = await get_task_or_flow(ctx.policy, id) if wait else subject
     if ctx.caller.is_restricted:
         return _public_status(subject)
     details = details or {"why": await ctx.client.tasks.why(id)}

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.ids import as_id, is_id, shard_of
 from coordq.base.names import check_name
 from coordq.base.wording import did_you_mean
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.calls import shard_of_plan
+from coordq.engine import keys
 from coordq.errors import InvalidOption, NotFound, PayloadTooLarge, TaskNotFound
 from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.interfaces.policy.nesting import VALUES_MAX, check_nesting, count_values
@@ -313,9 +316,25 @@ class CallerPolicy:
         if self.can_exist(task_id):
             with suppress(TaskNotFound):
                 task = (await self.client.engine.run(get_task(task_id, large_args=large_args))).task
-                if self.may_see(task):
+                if self.may_see(task) and await self._may_use_plan_of(task):
                     return task
         return None
+
+    async def _may_use_plan_of(self, task: Task) -> bool:
+        """Checks the plan of a claimed item, whose task has no tenant even if the plan has one."""
+        if task.queue != PLAN_ITEMS_QUEUE or task.spec.tenant or not self.caller.is_restricted:
+            return True
+        plan = (task.args or {}).get("plan")
+        return isinstance(plan, str) and await self.may_use_plan(plan)
+
+    async def may_use_plan(self, name: str) -> bool:
+        """Returns False if the caller is restricted, and the plan has run for a tenant."""
+        if not self.caller.is_restricted:
+            return True
+        engine = self.client.engine
+        shard = shard_of_plan(check_name("plan", name), engine.shards)
+        key = plan_keys.plan(keys.root(engine.namespace, shard), name)
+        return await engine.execute(shard, "HGET", key, "has_tenant") is None
 
     async def missing_task_error(self, task_id: str) -> TaskNotFound:
         """Returns the error to raise for a task that was not found.

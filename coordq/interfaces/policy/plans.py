@@ -14,9 +14,11 @@ from uuid import uuid4
 
 from coordq.base.names import check_name
 from coordq.coordination.plans.calls import shard_of_plan
-from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.crdt.edits import FieldWrite
+from coordq.coordination.plans.crdt.replica import draft_plan
 from coordq.coordination.plans.keys import plan_edit_lock
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.tasks.model import RESTRICTED_EDITOR
 from coordq.coordination.plans.tasks.options import options_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -60,16 +62,43 @@ async def edit_lock(engine: AsyncEngine, plan: str) -> AsyncIterator[None]:
                 await engine.execute(shard, "DEL", key)
 
 
+async def check_plan(policy: CallerPolicy, name: str, plan: PlanView | None = None) -> None:
+    """Raises Refused if the caller is restricted, and the plan or an item is for a tenant.
+
+    Call this before opening the plan, and again with the opened `plan`.
+    """
+    items = plan.items() if plan is not None and policy.caller.is_restricted else ()
+    if any(item.options.get("tenant") for item in items) or not await policy.may_use_plan(name):
+        raise permission_denied(
+            f"Plan {name!r} runs for a tenant, so a token that is limited to some tasks cannot "
+            "use it. Use another plan, or ask the server's operator."
+        )
+
+
+def sign_edits(policy: CallerPolicy, plan: PlanView) -> None:
+    """Makes the edits of a restricted caller keep the plan from running for a tenant later.
+
+    The caller's items would otherwise run as that tenant, and could read the tenant's memory.
+    """
+    if policy.caller.is_restricted:
+        write = FieldWrite(
+            f"register/{RESTRICTED_EDITOR}", "fields.value", "set", policy.caller.name
+        )
+        plan._replica.added_to_edits.append(write)  # noqa: SLF001 - not for applications
+
+
 async def check_edit(
     policy: CallerPolicy, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
 ) -> None:
     """Checks the items as they would be after `plan.update(items)`."""
     for name, fields in items.items():
         before = plan[name].to_dict() if name in plan else {}
-        if fields and fields.get("task_id") not in (None, before.get("task_id")):
-            raise permission_denied(
-                f"Item {name!r:.80} gets its `task_id` when it is started or claimed. Leave it out."
-            )
+        for field in ("task_id", "earlier_task_id"):
+            if fields and fields.get(field) not in (None, before.get(field)):
+                raise permission_denied(
+                    f"Item {name!r:.80} gets its `{field}` when it is started or claimed. "
+                    "Leave it out."
+                )
         if isinstance(before.get("task"), str):
             # Editing an item's status or dependencies could make its task run, so the caller must
             # be allowed to use that task.
@@ -82,7 +111,7 @@ async def check_edit(
                 # agent only if it was set explicitly and the item has a task. Here it may just be a
                 # person's name.
                 after["assignee"] = None
-            draft = PlanView(Replica(me="draft", peer=1, now_ms=lambda: 0))
+            draft = draft_plan()
             draft.update({name: {field: after.get(field) for field in _TASK_FIELDS}})
             await _check_item(policy, draft[name].to_dict())
 

@@ -164,6 +164,9 @@ class AsyncClaimedTask(AsyncAPIBase):
             A dict without empty values, so it is empty for the first claim. `agent` is the previous
             holder, and `ended` says whether that agent lost or released the task. `note`, `done`,
             `total` and `blockers` come from the last progress report.
+
+            The claim of a reopened plan item also has its `round`, the `reason`, and in `earlier`
+            the previous round's `task_id`, `agent`, last `note`, and `result` or `error`.
         """
         shard = shard_of(self.id)
         root = keys.root(self._namespace, shard)

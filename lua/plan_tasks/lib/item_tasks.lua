@@ -5,6 +5,7 @@ HASH plan-item-tasks:<plan> has these fields, where <id> is a task ID:
   item:<item>      the item's *entry*: "<id> <name> <estimate_ms> <hashes> <incarnation>"
   <id>             the task's outcome, or "" until it has ended; see store_plan_outcome of
                    tasks/lib/finalize_task
+  item-of:<id>     the task's item, see plan_tasks/lib/item_events
   cost:<id>        the units that the task has spent, see plan_tasks/lib/item_cost
   detached:<item>  "1" if plan_tasks/detach unlinked the item's task, which shows that the entry is
                    missing on purpose and was not lost by Redis
@@ -83,7 +84,8 @@ local function store_item_task(plan, item, entry, now_ms)
   local old = item_task_of(plan, item)
   local task_id = string.sub(entry, 1, LENGTH.ID)
   redis.call('HSET', item_tasks_key(plan), 'item:' .. item, entry, task_id, '')
-  if old then redis.call('HDEL', item_tasks_key(plan), old, 'cost:' .. old) end
+  redis.call('HSET', item_tasks_key(plan), 'item-of:' .. task_id, item)
+  if old then redis.call('HDEL', item_tasks_key(plan), old, 'cost:' .. old, 'item-of:' .. old) end
   -- Add the item to the end of the list of started items. The score is a timestamp and not a plain
   -- counter, so that scores keep increasing even if a failover has lost the newest entries.
   local last = tonumber(redis.call('ZRANGE', starts_key(plan), -1, -1, 'WITHSCORES')[2] or 0) or 0

@@ -20,6 +20,8 @@ HASH plan:<name> has these fields:
   trimmer               the ID of the snapshot that is being written
   trim_until            when another replica may take over the trim
   order_version         counts the deltas that can make a ready item wait, see plan_tasks/start_task
+  has_tenant            set once the plan or an item has run for a tenant. Restricted tokens may
+                        then neither read nor edit the plan
   retention, finished_at  see plans/lib/expiry
   digest...             see plans/compare_digest
   conflict...           see plans/add_conflicts

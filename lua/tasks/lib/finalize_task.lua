@@ -117,6 +117,9 @@ local function store_plan_outcome(plan, id, state, task)
   end
   --- @include plan_tasks/lib/plan_changed
   note_plan_change(plan)
+  --- @include plan_tasks/lib/item_events
+  local kinds = { [STATE.SUCCEEDED] = 'done', [STATE.FAILED] = 'failed' }
+  item_events.add_for_task(plan, id, kinds[state] or 'cancelled', task.worker)
   if state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   -- Prevent a rewind of the task (see journal/rewind), because the plan now counts its item as
   -- done.

@@ -331,7 +331,12 @@ local function make_waits()
     if not option(task, OPTION.FLOW) then
       redis.call('ZADD', KEYS[1] .. 'waiting', now_text, task.id)
     end
-    if wait.kind == 'approval' then redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id) end
+    if wait.kind == 'approval' then
+      redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id)
+      local plan = option(task, OPTION.PLAN)
+      --- @include plan_tasks/lib/item_events
+      if plan then item_events.add_for_task(plan, task.id, 'blocked') end
+    end
     local what = string.gsub(wait.kind == 'signal' and wait.name or wait.key, '%c', ' ')
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))
   end

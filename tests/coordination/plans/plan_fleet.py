@@ -65,3 +65,11 @@ def settle(*plans: coordq.Plan) -> coordq.Plan:
         plan.sync()
     assert len({plan.digest() for plan in plans}) == 1
     return plans[-1]
+
+
+def make_cycle(client: coordq.Client, name: str, first: str, second: str) -> None:
+    """Makes two items wait for each other, which only concurrent edits can do."""
+    with client.plans.open(name, me="one") as one, client.plans.open(name, me="two") as two:
+        two.go_offline()
+        one[first].add_after(second)
+        two[second].add_after(first)

@@ -15,7 +15,7 @@ from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.model import ItemStart
 from coordq.engine import scripts
 from coordq.errors import Conflict, RedisFull, StaleClaim, TaskCancelled
-from tests.coordination.plans.plan_fleet import PlanFleet, settle
+from tests.coordination.plans.plan_fleet import PlanFleet, make_cycle, settle
 from tests.fixtures.commands import Shell
 from tests.raising import raises_code
 from tests.servers import Server
@@ -176,8 +176,9 @@ def test_an_item_waits_for_an_earlier_one_that_has_ended_undone(
 def test_a_start_names_the_cycle_that_prevents_it(fleet: PlanFleet) -> None:
     """Waiting would not help, so it is no Conflict."""
     ada = fleet.open("ada")
-    ada.add("a", task="t", after=["b"])
-    ada.add("b", after=["a"])
+    ada.update({"a": {"task": "t"}, "b": {}})
+    ada.sync()
+    make_cycle(fleet.client, "p", "a", "b")
 
     for begin, item in ((ada.start, "a"), (ada.claim, "b")):
         with raises_code("dependency-cycle", match="a, b wait for each other"):
@@ -410,9 +411,9 @@ def test_an_item_that_workers_run_cannot_be_claimed(fleet: PlanFleet) -> None:
 def test_a_cycle_is_named_only_where_it_is_the_obstacle(fleet: PlanFleet) -> None:
     """An item behind it just waits, and one in it that has ended needs `again` first."""
     ada = fleet.open("ada")
-    ada.update(
-        {"a": {"after": ["b"], "status": "failed"}, "b": {"after": ["a"]}, "c": {"after": ["b"]}}
-    )
+    ada.update({"a": {"status": "failed"}, "b": {}, "c": {"after": ["b"]}})
+    ada.sync()
+    make_cycle(fleet.client, "p", "a", "b")
 
     for item, reason in (("a", "has the status failed"), ("c", "comes after b")):
         with pytest.raises(Conflict, match=reason):

@@ -15,6 +15,7 @@ from coordq.coordination.plans import keys as plan_keys
 from coordq.engine import keys
 from coordq.errors import Conflict, NotFound, TaskFailed
 from coordq.testing import InlineRunner, InProcessWorker
+from tests.coordination.plans.plan_fleet import make_cycle
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -144,7 +145,8 @@ def test_the_error_names_what_has_failed_and_what_can_never_start(client: Client
     """All other items run first."""
     broken.add("bad")
     edit(client, bad=item("bad"), next=item("next", "bad"), lost=item("lost", "nowhere"))
-    edit(client, x=item("x", "y"), y=item("y", "x"), odd=item("odd", options={"unique": "k"}))
+    edit(client, x=item("x"), y=item("y"), odd=item("odd", options={"unique": "k"}))
+    make_cycle(client, "release", "x", "y")
     edit(client, fine=item("fine"), later=item("later", "fine"))
 
     with pytest.raises(TaskFailed) as raised:

@@ -514,9 +514,10 @@ def test_items_of_one_edit_have_the_same_order_on_all_replicas() -> None:
 
 def test_two_cycles_of_one_edit_are_both_reported() -> None:
     """Conflicts are reported once for each id, so the two need different ones."""
-    ada, _ = pair()
-    waits = {"a": "b", "b": "a", "c": "d", "d": "c"}
-    ada.plan.update({item: {"after": [other]} for item, other in waits.items()})
+    ada, bob = pair()
+    ada.plan.update({"a": {"after": ["b"]}, "c": {"after": ["d"]}})
+    bob.plan.update({"b": {"after": ["a"]}, "d": {"after": ["c"]}})
+    ada.merge([bob.full_delta()])
 
     assert [one.kept for one in ada.take_conflicts()] == [["a", "b"], ["c", "d"]]
 

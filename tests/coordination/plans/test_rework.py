@@ -77,6 +77,7 @@ def test_items_without_tasks_block_indirectly_only_when_reopened(fleet: PlanFlee
     claim = plan.claim("c")
     assert claim
     claim.release()
+    plan.refresh()
     plan["a"].update(status="done")
     plan["a"].update(status="todo")
 
@@ -135,12 +136,12 @@ def test_an_unfinished_task_ends_before_the_new_one_starts(fleet: PlanFleet, ada
 
 @pytest.mark.parametrize("method", ["finish", "release"])
 def test_a_reopened_item_is_claimed_with_its_new_arguments(fleet: PlanFleet, method: str) -> None:
-    """An item cannot be reopened while an agent holds its claim."""
+    """Others cannot reopen an item while an agent holds its claim."""
     plan = fleet.open("ada")
     item = plan.add("a")
     first = plan.claim()
     with pytest.raises(Conflict, match="cancel that task"):
-        item.update(status="todo")
+        fleet.open("bob")["a"].update(status="todo")
     getattr(first, method)()
     plan.refresh()
     item.update(status="todo", args={"round": 1})

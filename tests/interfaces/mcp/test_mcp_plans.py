@@ -95,8 +95,8 @@ async def test_errors_name_the_tool_to_use_next(url: str) -> None:
         await call("plan_edit", plan="hints", items=items)
         for item, tool in {"old": "plan_edit", "job": "plan_edit", "tpyo": "plan_show"}.items():
             assert tool in await call.error("task_claim", plan="hints", item=item)
-        await call("plan_edit", plan="hints", items={"a": {"after": "b"}, "b": {"after": "a"}})
-        assert "dependency-cycle" in await call.error("task_claim", plan="hints", item="a")
+        cycle = {"a": {"after": "b"}, "b": {"after": "a"}}
+        assert "dependency-cycle" in await call.error("plan_edit", plan="hints", items=cycle)
         assert "plan_show" in await call.error("task_claim", plan="hnits")
         assert "agent_list" in await call.error("message_send", to="nobody", body="hello")
 

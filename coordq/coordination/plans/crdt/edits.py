@@ -171,6 +171,9 @@ FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
     "options": (lambda value: isinstance(value, dict), "a dict of task options"),
     "after": (lambda value: has_shape(value, [str]), "a list of items"),
     "task_id": (_is_name, "the id of a task"),
+    "reason": (lambda value: isinstance(value, str), "a string"),
+    "round": (lambda value: type(value) is int and value >= 1, "a whole number from 1"),
+    "earlier_task_id": (_is_name, "the id of a task"),
 }
 """Maps each single-valued item field to its validator and its description for error messages."""
 

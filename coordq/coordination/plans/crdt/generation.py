@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from coordq.base.untrusted_data import log_unreadable
+from coordq.coordination.plans.crdt.dependents import DependentsIndex
 from coordq.coordination.plans.crdt.edit_order import compare_trimmed, extended_order
 from coordq.coordination.plans.crdt.edits import PlanEdit, read_edit
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
@@ -72,6 +73,7 @@ class PlanGeneration:
         self.document = LoroDocument(peer, base.texts)
         self.writers = dict(base.writers)
         self.readers = set(base.readers)
+        self.dependents = DependentsIndex(self)
         self.log: list[AppliedWrite] = []
         """The writes since the snapshot, in the order of their arrival."""
         self.positions: dict[str, EditPosition] = {}
@@ -130,6 +132,11 @@ class PlanGeneration:
         self._apply_all()
         names = [*self.base.lines, *sorted(self._created, key=self._created.__getitem__)]
         return [name for name in names if name not in self._items or self._items[name].exists]
+
+    def items_with_inputs_in_snapshot(self) -> set[str]:
+        """Returns the items for which the snapshot has a write to `after`."""
+        # Search the snapshot's raw JSON, which is faster than parsing every item.
+        return {name for name, line in self.base.lines.items() if b'["after",' in line}
 
     def has_edit(self, edit: str) -> bool:
         """Whether the edit with this id is known to have arrived."""

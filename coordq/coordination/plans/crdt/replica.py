@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from coordq.base.names import check_name
 from coordq.coordination.plans.crdt.conflicts import LostWrites, stale_reads
-from coordq.coordination.plans.crdt.cycles import dependency_cycles
+from coordq.coordination.plans.crdt.cycles import check_no_new_cycle, dependency_cycles
 from coordq.coordination.plans.crdt.edits import (
     EDIT_BYTES_MAX,
     FieldWrite,
@@ -39,7 +39,8 @@ from coordq.coordination.plans.crdt.rebase import (
     precondition,
     repeated,
 )
-from coordq.coordination.plans.crdt.rework import reorders_items, rework_writes
+from coordq.coordination.plans.crdt.rework import events_of, reorders_items, rework_writes
+from coordq.coordination.plans.crdt.send_back import Reopening, plan_reopening
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
@@ -71,6 +72,8 @@ class OutgoingDelta(NamedTuple):
     edits: int
     reorders: bool = True
     """Whether these edits may block a ready item, by reopening or changing its dependencies."""
+    events: Sequence[str] = ()
+    """The items that these edits end or block; see lua/plan_tasks/lib/item_events.lua."""
 
 
 def _copied(conflict: PlanConflict) -> PlanConflict:
@@ -108,6 +111,8 @@ class Replica:
         """Called after each local edit, with `lock` held."""
         self.read_only = ""
         """The reason why edits are rejected, or "" if the replica is writable."""
+        self.added_to_edits: list[FieldWrite] = []
+        """Writes that become a part of each edit of an agent, so that they cannot arrive later."""
         self._now_ms = now_ms
         self._window_ms = window_ms
         self.last_number = 0
@@ -229,20 +234,28 @@ class Replica:
             finally:
                 self.me = own
 
-    def edit(self, writes: Sequence[FieldWrite]) -> None:
-        """Applies the writes atomically as one edit, skipping writes that change nothing."""
+    def edit(self, writes: Sequence[FieldWrite]) -> list[str]:
+        """Applies the writes atomically as one edit, skipping writes that change nothing.
+
+        Returns the started dependents of reopened items that the edit does not repeat.
+        """
         with self.lock:
             if self.read_only:
                 raise InvalidInput(
                     f"This plan cannot be edited: {self.read_only}.", code="invalid-plan-edit"
                 )
             states = self.generation.item
-            checked = ((states(write.item), write) for write in map(check_write, writes))
-            writes = [write for state, write in checked if self._is_change(state, write)]
+            reopening = Reopening([check_write(write) for write in writes], set(), [])
+            is_from_agent = not self.me.startswith("task:")
+            if is_from_agent:
+                reopening = plan_reopening(self.generation, reopening.writes, self.me)
+            writes = [one for one in reopening.writes if self._is_change(states(one.item), one)]
             if not writes:
-                return
-            if not self.me.startswith("task:"):
-                writes = [*writes, *rework_writes(states, writes)]
+                return reopening.not_repeated
+            if is_from_agent:
+                check_no_new_cycle(self.generation, writes)
+                writes = [*writes, *rework_writes(states, writes, reopening.repeated)]
+                writes += self.added_to_edits
             number = self.last_number + 1
             text = PlanEdit(self.writer, number, self.me, self._now_ms(), writes).text()
             if (size := len(text.encode())) > EDIT_BYTES_MAX:
@@ -258,6 +271,7 @@ class Replica:
             self._changes.extend(self.generation.log[-len(writes) :])
             if self.on_edit is not None:
                 self.on_edit()
+            return reopening.not_repeated
 
     def _is_change(self, state: ItemState, write: FieldWrite) -> bool:
         if not state.exists:
@@ -322,7 +336,8 @@ class Replica:
             until[peer] = batch[-1].counters[1]
             data = self.generation.delta({peer: batch[0].counters[0]}, until)
             reorders = any(reorders_items(own.edit) for own in batch)
-            return OutgoingDelta(data, batch[-1].serial, len(batch), reorders)
+            events = [event for own in batch for event in events_of(own.edit)]
+            return OutgoingDelta(data, batch[-1].serial, len(batch), reorders, events)
 
     def _mark_sent(self, edits: Iterable[OwnEdit]) -> None:
         for own in edits:
@@ -492,11 +507,8 @@ class Replica:
         cycles, and items with similar titles.
         """
         with self.lock:
-            lines = self.generation.base.lines
             log = self.generation.log
-            # Find the items that have dependencies. Search the snapshot's raw JSON for the `after`
-            # field, which is faster than parsing every item.
-            waiting = {name for name, line in lines.items() if b'["after",' in line}
+            waiting = self.generation.items_with_inputs_in_snapshot()
             waiting |= {applied.write.item for applied in log if applied.write.field == "after"}
             cycles = dependency_cycles(self.generation, waiting)
             lost = (*self._lost.all(), *self._late_edits.values())
@@ -536,3 +548,8 @@ class Replica:
         page = [due.pop() for _ in range(min(limit or len(due), len(due)))]
         self._titles.refresh(map(self.generation.item, page))
         return [] if due else self._titles.hints()
+
+
+def draft_plan() -> PlanView:
+    """Returns an empty plan that is stored nowhere, on which an edit can be tried."""
+    return Replica(me="draft", peer=1, now_ms=lambda: 0).plan

@@ -13,7 +13,7 @@ which a crash cannot interrupt halfway.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Final
 
 from coordq.coordination.plans.crdt.edits import SUPERSEDED, FieldWrite, PlanEdit
@@ -32,27 +32,35 @@ _NO_TASK: Final = "manual"
 
 
 def rework_writes(
-    states: Callable[[str], ItemState], writes: Sequence[FieldWrite]
+    states: Callable[[str], ItemState], writes: Sequence[FieldWrite], repeated: Container[str]
 ) -> Iterator[FieldWrite]:
     """Yields the extra writes that an edit needs to reopen an item or override its task.
 
     Raises Conflict if an item's task has already started and would ignore the edit.
+
+    Args:
+        repeated: The items that may be reopened even though an agent has claimed them.
     """
     by_item: dict[str, dict[str, FieldWrite]] = defaultdict(dict)
     for write in writes:
         by_item[write.item][write.field] = write
     for item, edited in by_item.items():
-        yield from _item_writes(states(item), edited)
+        yield from _item_writes(states(item), edited, is_repeated=item in repeated)
 
 
-def _item_writes(state: ItemState, edited: Mapping[str, FieldWrite]) -> Iterator[FieldWrite]:
+def _item_writes(
+    state: ItemState, edited: Mapping[str, FieldWrite], *, is_repeated: bool
+) -> Iterator[FieldWrite]:
     task_id = state.value("task_id")
     old_status = state.value("status", "todo")
     new_status = (edited["status"].value or "todo") if "status" in edited else None
+    is_sent_back = is_repeated and new_status == "todo"
+    if new_status == "todo" and is_started(state):
+        yield from _next_round_writes(state)
     if task_id is None:
         if old_status == "done" and new_status == "todo":
             yield FieldWrite(state.name, SUPERSEDED + _NO_TASK, "set", new_status)
-    elif new_status and _supersedes_task(state, old_status, new_status):
+    elif new_status and (is_sent_back or _supersedes_task(state, old_status, new_status)):
         writes = _superseding_writes(state, task_id, new_status)
         yield from (write for write in writes if write.field not in edited)
     elif not state.status_after(task_id):
@@ -63,6 +71,41 @@ def _item_writes(state: ItemState, edited: Mapping[str, FieldWrite]) -> Iterator
                     "To run it again with the change, set its status to todo in the same edit.",
                     item=state.name,
                 )
+
+
+def is_started(state: ItemState) -> bool:
+    """Returns whether work on an item's current round has begun or ended."""
+    status = state.value("status")
+    task_id = state.value("task_id")
+    if status in ENDED_STATUSES:
+        return True
+    is_unclaimed = status == "queued" and not state.current("task")
+    return task_id is not None and not is_unclaimed and not state.status_after(task_id)
+
+
+def _next_round_writes(state: ItemState) -> Iterator[FieldWrite]:
+    # This is no counter, since two agents that reopen the same task cause only one new round.
+    yield FieldWrite(state.name, "round", "set", state.value("round", 1) + 1)
+    task_id = state.value("task_id")
+    yield FieldWrite(state.name, "earlier_task_id", "set" if task_id else "unset", task_id)
+
+
+def repeat_writes(state: ItemState) -> Iterator[FieldWrite]:
+    """Yields the writes that reopen a started item. Its task, if unfinished, keeps the status."""
+    if state.value("status") in ENDED_STATUSES:
+        yield FieldWrite(state.name, "status", "set", "todo")
+    else:
+        yield from _next_round_writes(state)
+        yield FieldWrite(state.name, SUPERSEDED + state.value("task_id"), "set", "todo")
+        yield from (FieldWrite(state.name, field, "unset") for field in _oldest_superseded(state))
+
+
+def _oldest_superseded(state: ItemState) -> list[str]:
+    """Returns the `superseded.<task_id>` fields that an item no longer keeps."""
+    task_id = state.value("task_id")
+    earlier = [SUPERSEDED + other for other in state.keys(SUPERSEDED) if other != task_id]
+    earlier.sort(key=lambda field: state.registers[field].at_ms)
+    return earlier[:-SUPERSEDED_KEPT]
 
 
 def _supersedes_task(state: ItemState, old_status: str, new_status: str) -> bool:
@@ -91,9 +134,7 @@ def _supersedes_task(state: ItemState, old_status: str, new_status: str) -> bool
 
 def _superseding_writes(state: ItemState, task_id: str, status: str) -> Iterator[FieldWrite]:
     yield FieldWrite(state.name, SUPERSEDED + task_id, "set", status)
-    earlier = [SUPERSEDED + other for other in state.keys(SUPERSEDED) if other != task_id]
-    earlier.sort(key=lambda field: state.registers[field].at_ms)
-    cleared = ["task_id", *earlier[:-SUPERSEDED_KEPT]]
+    cleared = ["task_id", *_oldest_superseded(state)]
     if status not in ENDED_STATUSES:
         cleared += filter(state.is_from_task, ("progress", "assignee"))
     for field in cleared:
@@ -133,3 +174,10 @@ def reorders_items(edit: PlanEdit) -> bool:
     added = {write.item for write in edit.writes if write.adds_item}
     fields = (write.field for write in edit.writes if write.item not in added)
     return any(field == "after" or field.startswith(SUPERSEDED) for field in fields)
+
+
+def events_of(edit: PlanEdit) -> Iterator[str]:
+    """Yields an event for each item that an agent ends or blocks by hand."""
+    for write in () if edit.by.startswith("task:") else edit.writes:
+        if write.field == "status" and write.value in (*ENDED_STATUSES, "blocked"):
+            yield f"{write.item} {write.value} {edit.by}"

@@ -82,6 +82,7 @@ class ReplicaSync:
                 batch.data,
                 batch.edits,
                 reorders=batch.reorders,
+                events=batch.events,
                 only_follows_tasks=self.replica.only_follows_tasks,
             )
             page = await self._engine.run(call)

@@ -10,11 +10,11 @@ from coordq.base.untrusted_data import count_or_zero, read_each
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanCursor, PlanInfo, PlanOptions
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.model import PlanConflict, plan_not_found
 from coordq.coordination.plans.replication.stored_plan import StoredPlan, read_conflict
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import NotFound, UnrecognizedData
+from coordq.errors import UnrecognizedData
 
 CHUNK_BYTES: Final = 256 * 1024
 CONFLICTS_KEPT: Final = 1000
@@ -32,12 +32,7 @@ async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
         page = await engine.run(calls.exchange(cursor))
         cursor = page.cursor
         if page.status in ("deleted", "missing"):
-            raise NotFound(
-                f"There is no plan {cursor.name!r}. It may have expired or been deleted. "
-                "`client.plans.open` creates a new one.",
-                code="plan-not-found",
-                name=cursor.name,
-            )
+            raise plan_not_found(cursor.name)
         if page.status != "read":
             snapshot = await _read_snapshot(engine, cursor)
             deltas = []

@@ -95,7 +95,8 @@ def start_task(
 
     own_ttl = "1" if start.has_own_ttl else ""
     args = (plan, start.item, start.replaces, entry.encode(), start.order_version, own_ttl)
-    return Call("plan_tasks/start_task", shard_of(request.id), (*args, *enqueue.args), read)
+    all_args = (*args, spec.tenant, *enqueue.args)
+    return Call("plan_tasks/start_task", shard_of(request.id), all_args, read)
 
 
 def detach(shard: int, plan: str, item: str, task_id: str | bytes, *, removed: bool) -> Call[int]:

@@ -116,14 +116,14 @@ class TaskFollower:
         # Check whether any item was edited too late to affect its task. A hit may be a false alarm,
         # because this replica may be out of date. So catch up and check again before reporting it.
         has_late_edits = any(late_edits(self._replica, task) for task in tasks.values())
-        if differs or has_late_edits or not all(map(self._has_item, tasks.values())):
+        has_unwanted_claim = any(map(self._is_unwanted_claim, tasks.values()))
+        has_removed_item = not all(map(self._has_item, tasks.values()))
+        if differs or has_late_edits or has_unwanted_claim or has_removed_item:
             # Catch up first, because another replica may already have updated these items.
             await self._replicator.catch_up()
             for task in tasks.values():
-                if task.status == "queued" and is_superseded(self._replica, task):
-                    # An agent has overridden the task's status. If the task is a placeholder
-                    # created by `plan.claim`, cancel it. Workers never run placeholders, so it
-                    # would stay queued forever.
+                if self._is_unwanted_claim(task):
+                    # Workers never run placeholders, so the task would stay queued forever.
                     await self.tasks.cancel_claim(task)
                 # Forget the task if its item was removed. If this replica lacks the item, it must
                 # have been removed: an item reaches Redis before its task starts, and we have just
@@ -172,3 +172,7 @@ class TaskFollower:
 
     def _has_item(self, task: ItemTask) -> bool:
         return has_item(self._replica, task)
+
+    def _is_unwanted_claim(self, task: ItemTask) -> bool:
+        """Whether a task is an unclaimed placeholder whose status an agent has overridden."""
+        return task.is_claim and task.status == "queued" and is_superseded(self._replica, task)

@@ -34,10 +34,13 @@ START_FIELDS: Final = (
 """
 FOLLOWED_FIELDS: Final = frozenset({"exists", "task_id", "progress", *START_FIELDS})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
+HELD_STATUSES: Final = ("running", "blocked")
 FREE_STATUSES: Final = ("todo", "queued")
 """The statuses of an item that has not been claimed, or whose claim was released."""
 CLAIM_TASK: Final = "plan-item"
 """The name of the placeholder task that represents a claimed item. No worker runs it."""
+RESTRICTED_EDITOR: Final = "restricted-editor"
+"""The name of the plan's register that names the last restricted token that has edited the plan."""
 PROGRESS_STEP: Final = 5
 """Task progress is copied to the item in steps of this many percent, to limit the edits."""
 

@@ -1,4 +1,4 @@
-"""`coordq plan`: read and run shared plans."""
+"""`coordq plan`: edit, read and run shared plans."""
 
 from __future__ import annotations
 
@@ -8,36 +8,129 @@ import click
 
 from coordq.base.wording import did_you_mean, pluralize
 from coordq.errors import NotFound
+from coordq.interfaces.agent_notices import not_repeated_notice
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
-from coordq.interfaces.cli.shared_options import given_options
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import (
+    given_options,
+    parse_json,
+    read_option_value,
+    user_name,
+)
 from coordq.interfaces.cli.views import plans as views
 from coordq.interfaces.cli.views.table import print_json, print_table, print_text
 
 _EXAMPLES: Final = """\b
 Examples:
+  coordq plan edit release docs --title "Write the guide" --after api
   coordq plan show release
   coordq plan show release docs
   coordq plan run release --wait
   coordq plan history release docs
+"""
+_EDIT_EXAMPLES: Final = """\b
+Examples:
+  coordq plan edit login build --title "Add the login page"
+  coordq plan edit login review --after build --role reviewer
+  coordq plan edit login build --reopen "The page has no test" --me rita
+  coordq plan edit login --items '{"build": {"priority": "high"}, "draft": null}'
 """
 _plan_argument = click.argument("name", metavar="PLAN")
 
 
 @click.group("plan", cls=CLIGroup, epilog=_EXAMPLES)
 def plan_command(_cli: GlobalOptions) -> None:
-    """Read and run shared plans.
+    """Edit, read and run shared plans.
 
-    Plans are created and edited in Python, with `client.plans.open`.
+    To work on an item, claim it with `coordq task claim --plan`.
     """
 
 
 @plan_command.command("list")
 def plan_list(cli: GlobalOptions) -> None:
     """List all plans."""
-    empty = "There are no plans: create one with `client.plans.open`."
+    empty = "There are no plans: create one with `coordq plan edit`."
     cli.print_table(cli.client.plans.list(), views.PLAN_COLUMNS, empty=empty)
+
+
+@plan_command.command("edit", epilog=_EDIT_EXAMPLES)
+@_plan_argument
+@click.argument("item", required=False)
+@option("--me NAME", "The agent that makes the edit. Default: your user name.")
+@option("--title TEXT", "What is to be done.")
+@option("--description TEXT", "The details.")
+@option(
+    "--after ITEM", "An item that must be done first. Replaces the earlier list.", multiple=True
+)
+@option("--assignee NAME", "The only agent that may claim the item.")
+@option("--role NAME", "The role that an agent needs for the item.")
+@option("--status NAME", "A new status, such as done or cancelled.")
+@option("--reopen REASON", "Have the item done again, for this reason.")
+@option("--items JSON", "Any fields of any items, by ID. null removes an item. @FILE reads a file.")
+def plan_edit(
+    cli: GlobalOptions, *, name: str, item: str | None, me: str | None, **options: Any
+) -> None:
+    """Add, change or reopen an item. The plan is created if it does not exist.
+
+    When the agent --me reopens an input of an item that it has claimed, its own item and the items
+    between the two are repeated too.
+    """
+    from coordq.coordination.plans.crdt.replica import draft_plan
+
+    edits = _read_edits(item, given_options(options))
+    author = me or user_name()
+    try:
+        plan = cli.client.plans.open(name, me=author, create=False)
+    except NotFound:
+        draft_plan().update(edits)  # An invalid edit must not leave an empty plan behind.
+        plan = cli.client.plans.open(name, me=author)
+    with plan:
+        added = [one for one in edits if one not in plan]
+        not_repeated = plan.update(edits)
+        missing = {other for one in edits if one in plan for other in plan[one].after}
+        missing.difference_update(plan.ids())
+    lines = (f"{'added' if one in added else 'edited'} {one}" for one in edits)
+    cli.print({"edited": len(edits), "added": added, "not_repeated": not_repeated}, *lines)
+    if not_repeated:
+        cli.print_note(not_repeated_notice(not_repeated))
+    if missing:
+        cli.print_note(
+            f"These items are awaited, but not in the plan: {', '.join(sorted(missing))}."
+        )
+
+
+def _read_edits(item: str | None, options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the argument for `plan.update`."""
+    if item is not None and "items" not in options:
+        if "reopen" in options:
+            if "status" in options or not options["reopen"]:
+                raise click.UsageError("--reopen needs a reason, and takes no --status.")
+            options |= {"status": "todo", "reason": options.pop("reopen")}
+        return {item: options}
+    if item is not None or options.keys() != {"items"}:
+        raise click.UsageError("Give either an ITEM with options such as --title, or only --items.")
+    edits = parse_json(read_option_value(options["items"]), "--items")
+    if not isinstance(edits, dict) or not all(
+        isinstance(one, dict | None) for one in edits.values()
+    ):
+        raise click.UsageError('--items takes an object, such as {"docs": {"title": "Write"}}.')
+    return edits
+
+
+@plan_command.command("wait")
+@_plan_argument
+@option("--after CURSOR", "The cursor from the previous call, so that no event is missed.")
+@option("--timeout", "Print only the cursor after this time. Default: no limit.", type=DURATION)
+def plan_wait(cli: GlobalOptions, *, name: str, after: str | None, timeout: float | None) -> None:
+    """Wait until an item ends, fails, is blocked or loses its agent.
+
+    This prints a line for each event, and then a line with the cursor for the next call.
+    """
+    news = cli.client.plans.wait(name, after=after, timeout=timeout)
+    lines = (f"{event.item} {event.kind} {event.agent}".rstrip() for event in news.events)
+    cli.print(news, *lines, f"cursor {news.cursor}")
 
 
 @plan_command.command("show")

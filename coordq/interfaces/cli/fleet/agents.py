@@ -129,11 +129,16 @@ _description_options = option_group(
 @_description_options
 @option("--ttl", "Time online without a renewal. Default: 30s.", type=DURATION)
 def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
-    """Register or renew an agent that does not run in a worker."""
+    """Register or renew an agent that does not run in a worker.
+
+    The agent gets a mailbox. Read it with `coordq bus tail @NAME --group @NAME`.
+    """
     profile = given_options(options, capability="capabilities", task="tasks")
     if str(profile.get("persona", "")).startswith("{"):
         profile["persona"] = _parse_persona(profile["persona"])
     agent = cli.client.agents.register(name, **profile)
+    with cli.client.bus.subscribe(f"@{name}"):  # Subscribing creates the agent's mailbox.
+        pass
     cli.print(agent, f"agent {agent.name} is registered")
 
 

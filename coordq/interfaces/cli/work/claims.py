@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.errors import TaskNotFound
+from coordq.base.clock import monotonic
+from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import parse_json, read_option_value
 
+if TYPE_CHECKING:
+    from coordq.work.claims._sync.api import ClaimedTask
+
+POLL_S: Final = 0.5
 _EXAMPLE: Final = """\b
 Example:
   task=$(coordq task claim --me ada --role writer --wait 1m --json)
@@ -34,8 +41,14 @@ Example:
     default="60s",
 )
 @option("--wait", "Wait up to this time for a task.", type=DURATION, default=0)
+@option("--plan NAME", "Take the next ready item of this plan, or the item NAME.")
 def claim_command(
-    cli: GlobalOptions, *, capability: tuple[str, ...], queue: tuple[str, ...], **options: Any
+    cli: GlobalOptions,
+    *,
+    capability: tuple[str, ...],
+    queue: tuple[str, ...],
+    plan: str | None,
+    **options: Any,
 ) -> None:
     """Claim a task, to run it without a worker.
 
@@ -46,7 +59,15 @@ def claim_command(
 
     You must give the task's NAME if workers declare that task, or if you use --role or --capability
     and the task requires neither. A task that a worker has already started is never claimed.
+
+    With --plan, --json also prints the `item`, and in `inputs` the results of the items that it
+    comes after. The role and capabilities default to those of `coordq agent register`.
     """
+    if plan is not None:
+        if queue or len(options["names"]) > 1:
+            raise click.UsageError("--plan takes at most one item, and no --queue.")
+        _claim_item(cli, plan, capabilities=capability or None, **options)
+        return
     options["names"] = options["names"] or None
     task = cli.client.tasks.claim(capabilities=capability, queues=queue or None, **options)
     if task is None:
@@ -54,10 +75,39 @@ def claim_command(
             "No task is ready for this agent. Use --wait; if tasks are queued, give the --role, "
             "--capability and --queue that they need."
         )
-    facts = task.to_json()
+    _print_claim(cli, task)
+
+
+def _claim_item(
+    cli: GlobalOptions,
+    name: str,
+    *,
+    me: str,
+    names: tuple[str, ...],
+    role: str,
+    wait: float,
+    **options: Any,
+) -> None:
+    deadline = monotonic() + wait
+    with cli.client.plans.open(name, me=me, create=False) as plan:
+        while (task := plan.claim(*names, role=role or None, **options)) is None:
+            if monotonic() >= deadline:
+                raise TaskNotFound(
+                    f"No item is free for this agent. Use --wait, or see `coordq plan show {name}`."
+                )
+            time.sleep(POLL_S)
+        item = plan[task.args["item"]]
+        inputs = {}
+        for earlier in filter(None, map(plan.get, item.after)):
+            with suppress(CoordqError):  # The result has expired, or the item was done by hand.
+                inputs[earlier.id] = cli.client.tasks.result(earlier.task_id or "", timeout=0)
+        _print_claim(cli, task, item=item.to_dict(), inputs=inputs)
+
+
+def _print_claim(cli: GlobalOptions, task: ClaimedTask, **facts: Any) -> None:
     if predecessor := task.predecessor():
         facts["predecessor"] = predecessor
-    cli.print(facts, task.token)
+    cli.print(task.to_json() | facts, task.token)
 
 
 @click.command("beat", cls=CLICommand)

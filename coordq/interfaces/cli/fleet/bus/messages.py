@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +14,8 @@ import click
 from coordq.base import clock
 from coordq.base.file_reader import read_lines
 from coordq.base.wording import pluralize
-from coordq.errors import invalid_message
+from coordq.errors import AgentNotFound, invalid_message
+from coordq.interfaces.agent_notices import offline_notice
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.fleet.bus import channels
 from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
@@ -22,7 +24,7 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import parse_json, read_option_value
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.views.table import print_text
-from coordq.interfaces.text_format import format_time_of_day, one_line, value_text
+from coordq.interfaces.text_format import format_time, format_time_of_day, one_line, value_text
 from coordq.work.tasks import ambiguous_values
 
 if TYPE_CHECKING:
@@ -37,6 +39,8 @@ Examples:
   coordq bus ask @ada --text "where are we?"
   coordq bus tail 'orders.*' 'task.failed'
 """
+OLD_MS: Final = 3_600_000
+"""Messages that are older than this are shown with their date."""
 BATCH_SIZE: Final = 500
 EARLIER_COPIES: Final = 10
 POLL_S: Final = 0.2
@@ -100,6 +104,10 @@ def bus_publish(cli: GlobalOptions, *, channel: str, file: str | None, **options
             if sent.receivers == 0:
                 unread += 1
     cli.print({"ids": ids, "unread": unread}, *ids)
+    if channel.startswith("@"):
+        with suppress(AgentNotFound):
+            if notice := offline_notice(cli.client.agents.get(channel[1:])):
+                print_text(f"coordq: {notice}", err=True)
     if unread:
         text = f"coordq: {channel} has no consumers: {pluralize(unread, 'message')} dropped"
         print_text(text, err=True)
@@ -185,6 +193,8 @@ def _follow_copies(cli: GlobalOptions, agent: str, idle_s: float | None) -> Iter
 
 def _message_line(message: Message) -> str:
     parts = [format_time_of_day(message.sent_ms) if message.sent_ms else "--:--:--"]
+    if message.sent_ms and clock.redis_now_ms() - message.sent_ms > OLD_MS:
+        parts = [format_time(message.sent_ms)]
     parts.append(message.channel)
     if message.sender:
         parts.append(f"from {message.sender}")

@@ -1,0 +1,87 @@
+"""The rule for sending work back, as when a reviewer reopens the build that it has reviewed.
+
+An editor *holds* an item if it is that item's running task, or the agent that has claimed it. When
+the editor reopens a direct or indirect input of an item that it holds, that item and the items
+between the two are reopened in the same edit. Otherwise a rejected review would count as done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coordq.base import handler_state
+from coordq.coordination.plans.crdt.dependents import reachable
+from coordq.coordination.plans.crdt.edits import FieldWrite
+from coordq.coordination.plans.crdt.generation import PlanGeneration
+from coordq.coordination.plans.crdt.item_state import ItemState
+from coordq.coordination.plans.crdt.rework import is_started, repeat_writes
+from coordq.coordination.plans.shared_values import item_not_found
+from coordq.coordination.plans.tasks.model import ENDED_STATUSES, HELD_STATUSES
+
+
+class Reopening(NamedTuple):
+    """What follows from the items that an edit sets to todo."""
+
+    writes: list[FieldWrite]
+    """The writes of the edit, with those for the items that are repeated too."""
+    repeated: set[str]
+    """The items that may be reopened even though an agent has claimed them."""
+    not_repeated: list[str]
+    """The dependents that have started, and keep their outcome."""
+
+
+def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me: str) -> Reopening:
+    """Completes an edit by `me` that may reopen items. Raises NotFound for a misspelled item."""
+    states = generation.item
+    graph = generation.dependents
+    reasons = {write.item: write.value for write in writes if write.field == "reason"}
+    statuses = {write.item: write.value or "todo" for write in writes if write.field == "status"}
+    if missing := [item for item in reasons if reasons[item] and not states(item).exists]:
+        raise item_not_found(missing[0])
+    reopened = {item for item in statuses if statuses[item] == "todo" and states(item).exists}
+    if not reopened:
+        return Reopening(list(writes), set(), [])
+
+    dependents = reachable(reopened, graph.of)
+    held = {item for item in reopened | dependents if _is_held(states(item), me)}
+    inputs = reachable(held, graph.inputs_of)
+    sent_back = reopened & inputs
+    removed = {write.item for write in writes if write.removes_item}
+    between = (dependents & (inputs | held)) - statuses.keys() - removed
+
+    completed = [write for write in writes if write.field != "reason" or write.item not in reopened]
+    for item in sorted(reopened):
+        reason = reasons.get(item)
+        if item in sent_back:
+            reason = reason or f"{me} has sent it back from the item {min(held - {item})}."
+        completed += _reason_writes(states(item), reason)
+    for item in sorted(between):
+        if is_started(states(item)):
+            completed += repeat_writes(states(item))
+            completed += _reason_writes(states(item), f"{me} has sent {min(sent_back)} back.")
+    others = dependents - between - statuses.keys() - removed
+    not_repeated = sorted(item for item in others if _keeps_outcome(states(item)))
+    return Reopening(completed, held | sent_back, not_repeated)
+
+
+def _is_held(state: ItemState, me: str) -> bool:
+    if state.current("task"):
+        # One agent may run several tasks of a plan at once, so its name is not enough.
+        claim = handler_state.current_task_claim(handler_state.task_namespace.get() or "")
+        return claim is not None and state.value("task_id") == claim.id
+    return state.value("status") in HELD_STATUSES and state.value("assignee") == me
+
+
+def _keeps_outcome(state: ItemState) -> bool:
+    return is_started(state) and state.value("status") not in {"failed", "cancelled"}
+
+
+def _reason_writes(state: ItemState, reason: str | None) -> list[FieldWrite]:
+    """Sets the reason of a reopened item. An item that is already reopened gets both reasons."""
+    earlier = None if state.value("status") in ENDED_STATUSES else state.value("reason")
+    if earlier and reason and reason not in earlier:
+        return [FieldWrite(state.name, "reason", "set", f"{earlier}\n{reason}")]
+    if earlier:
+        return []
+    return [FieldWrite(state.name, "reason", "set" if reason else "unset", reason or None)]

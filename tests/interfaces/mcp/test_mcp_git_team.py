@@ -1,0 +1,106 @@
+"""Two MCP clients and a shell build, test, review and merge in a real git repository."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.fixtures.commands import Shell
+from tests.interfaces.mcp.git_agent import git
+from tests.interfaces.mcp.support import over_stdio
+from tests.pages import DOCS
+
+pytestmark = pytest.mark.integration
+
+TEST_OR_MERGE = """
+claim=$(cat)
+commit=$(printf %s "$claim" | jq -r '.inputs[]')
+case $(printf %s "$claim" | jq -r .item.id) in
+    test) git cat-file -e "$commit:page" && git tag "tested-$commit" "$commit" ;;
+    merge) git merge --quiet --ff-only "$commit" ;;
+esac && printf %s "$commit"
+"""
+
+
+def descendants(pid: int) -> list[int]:
+    found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False)
+    children = [int(child) for child in found.stdout.split()]
+    return children + [one for child in children for one in descendants(child)]
+
+
+def kill(process: subprocess.Popen[bytes]) -> None:
+    """Kills an agent and its MCP server, which first must not notice that the agent is gone."""
+    if process.poll() is None:
+        process.send_signal(signal.SIGSTOP)
+        for pid in descendants(process.pid):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="the shell agent needs jq")
+async def test_only_the_tested_and_reviewed_commit_is_merged(
+    url: str, shell: Shell, tmp_path: Path
+) -> None:
+    """The review rejects once, and the builder is killed in the second round. No worker runs."""
+    main = tmp_path / "main"
+    git("init", "--quiet", str(main))
+    git("commit", "--quiet", "--allow-empty", "--message", "Start", folder=main)
+    shell.line("plan", "edit", "login", "build", "--role", "builder")
+    shell.line("plan", "edit", "login", "test", "--role", "ci", "--after", "build")
+    shell.line("plan", "edit", "login", "review", "--role", "reviewer", "--after", "test")
+    shell.line("plan", "edit", "login", "merge", "--role", "ci", "--after", "review")
+    shell.line("agent", "register", "sam", "--role", "ci", "--ttl", "1h")
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"COORDQ_URL": url, "PATH": path, "PYTHONPATH": str(DOCS.parent)}
+
+    def start(folder: Path, *command: str) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(command, cwd=folder, env=environment)
+        processes.callback(kill, process)
+        return process
+
+    def start_client(name: str, *arguments: str) -> subprocess.Popen[bytes]:
+        git("worktree", "add", "--quiet", "--detach", str(tmp_path / name), folder=main)
+        module = "tests.interfaces.mcp.git_agent"
+        return start(tmp_path / name, sys.executable, "-m", module, url, name, *arguments)
+
+    seen: list[str] = []
+    with ExitStack() as processes:
+        async with over_stdio(url) as lead:
+            answer = await lead("plan_show", plan="login")
+            script = str(DOCS / "examples/agents/shell_agent.sh")
+            start(main, "sh", script, "login", "sam", "sh", "-c", TEST_OR_MERGE)
+            start_client("rita", "reviewer")
+            ada = start_client("ada", "builder", "hangs")
+            while "merge done sam" not in seen:
+                answer = await lead("plan_show", plan="login", cursor=answer["cursor"], wait=50)
+                # Each call has at least one event.
+                news = ["{item} {kind} {agent}".format(**event) for event in answer["events"]]
+                if "build blocked ada" in news:
+                    kill(ada)
+                if "build lost ada" in news:
+                    start_client("bob", "builder")
+                seen += news
+
+    assert [event for event in seen if event != "review done rita"] == [
+        *("build done ada", "test done sam"),
+        *("build blocked ada", "build lost ada", "build done bob", "test done sam"),
+        "merge done sam",
+    ]
+    assert seen.count("review done rita") == 2
+    assert git("log", "--format=%s", folder=main).splitlines() == [
+        "Add page_test",
+        "Add page",
+        "Start",
+    ]
+    head = git("rev-parse", "HEAD", folder=main)
+    tags = git("tag", "--points-at", head, folder=main).split()
+    assert tags == [f"reviewed-{head}", f"tested-{head}"]
