@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
 
 from coordq.base.wording import join_names
+from coordq.coordination.plans.tasks.model import HELD_STATUSES
 from coordq.fleet.agents.directory import OFFLINE, AgentView
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.plan_view import PlanView
+
+NAMED_MAX: Final = 20
 
 
 def offline_notice(receiver: AgentView) -> str:
@@ -15,12 +22,24 @@ def offline_notice(receiver: AgentView) -> str:
     return f"Agent {receiver.name} is offline. The message waits in its mailbox."
 
 
-def not_repeated_notice(items: Sequence[str]) -> str:
-    """Returns a notice about the started dependents of reopened items, or "" if there are none."""
-    if not items:
-        return ""
-    return (
-        f"These items have used the earlier result, and will not be repeated: "
-        f"{join_names(items, 20)}. To repeat them, reopen them too. If an agent holds one, that "
-        "agent can reopen it, or it can be reopened when it has ended."
+def rounds_of(plan: PlanView) -> dict[str, int]:
+    """Returns the round of each item, to pass to `reopening_notice` after an edit."""
+    return {item.id: item.round for item in plan}
+
+
+def reopening_notice(plan: PlanView, rounds: Mapping[str, int], not_repeated: Sequence[str]) -> str:
+    """Says what an edit repeats and what it does not. Returns "" if it has reopened nothing."""
+    sentences = []
+    if repeated := [item.id for item in plan if item.round > rounds.get(item.id, item.round)]:
+        sentences.append(f"These items will be repeated: {join_names(repeated, NAMED_MAX)}.")
+    if not_repeated:
+        sentences.append(
+            "These items have used the earlier result, and will not be repeated: "
+            f"{join_names(not_repeated, NAMED_MAX)}. To repeat them, reopen them too."
+        )
+    claimed = [plan[name] for name in not_repeated if plan[name].status in HELD_STATUSES]
+    sentences += (
+        f"{item.assignee} holds {item.id}: if that is you, repeat this edit under that name."
+        for item in claimed[:NAMED_MAX]
     )
+    return " ".join(sentences)

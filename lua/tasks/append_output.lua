@@ -25,29 +25,43 @@ if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 if bytes_above(FILL_LEVEL.RESERVE) == 0 then redis.call('PERSIST', KEYS[1] .. 'lease') end
 local task_id = string.sub(ARG.member, 1, LENGTH.ID)
 
+-- Returns the blockers in a progress report as a JSON list, or nil.
 local function blockers_of(progress)
-  return string.match(progress, '"blockers": ?(%[.-"%])')
+  if not string.find(progress, '"blockers"', 1, true) then return nil end
+  local is_valid, report = pcall(cjson.decode, progress)
+  return is_valid and type(report.blockers) == 'table' and cjson.encode(report.blockers) or nil
 end
 
-if ARG.progress ~= '' then
+-- Tells the lead of a plan about blockers, unless this claim has just reported the same ones.
+local function announce_blockers(task, blockers, earlier_blockers)
+  --- @include plan_tasks/lib/item_events
+  local key = KEYS[1] .. 'blocked-claim:' .. task_id
+  local is_other_claim = redis.call('SET', key, ARG.member, 'GET', 'PX', KEPT_MS) ~= ARG.member
+  if is_other_claim or blockers ~= earlier_blockers then
+    item_events.add_for_task(task, 'blocked', task.worker, blockers)
+  end
+end
+
+local function store_progress()
   local key = KEYS[1] .. 'progress:' .. task_id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
   local blockers = blockers_of(ARG.progress)
   local before = (is_wanted or blockers) and redis.call('MGET', key)[1] or ''
   local is_new = is_wanted and before ~= ARG.progress
-  local has_new_blockers = blockers and blockers ~= blockers_of(before)
   redis.call('SET', key, ARG.progress, 'PX', KEPT_MS)
-  if is_new or has_new_blockers then
+  if is_new or blockers then
     --- @include tasks/lib/record
     --- @include lib/event
-    --- @include plan_tasks/lib/item_events
     local task = load_record(task_id)
     if task and is_new then add_event(task_id, 'progress', task, ARG.progress) end
-    local plan = task and has_new_blockers and option(task, OPTION.PLAN)
-    if plan then item_events.add_for_task(plan, task_id, 'blocked', task.worker) end
     write_events()
+    local is_blocked_item = task and blockers and option(task, OPTION.PLAN)
+    if is_blocked_item then announce_blockers(task, blockers, blockers_of(before)) end
   end
 end
+
+if ARG.progress ~= '' then store_progress() end
+
 -- Returns whether this call is a retry. Comparing with the last nonce is enough, because a run
 -- sends its output one call at a time. lib/receipt would store a key per call, which is too costly
 -- here.

@@ -114,13 +114,12 @@ local function finish()
   -- Makes a task ready or scheduled again. `body` is its last error or nil. `what` and `detail` are
   -- the event's type and detail. The detail defaults to the delay.
   local function put_back(task, state, delay_ms, body, what, detail)
-    local plan = option(task, OPTION.PLAN)
-    if plan then
+    if option(task, OPTION.PLAN) then
       --- @include plan_tasks/lib/item_events
       -- A claim snoozes when its agent releases it with a delay.
       local kind = what == 'snoozed' and task.name == 'plan-item' and 'released' or what
       if kind == 'released' or kind == 'retrying' then
-        item_events.add_for_task(plan, task.id, kind, task.worker)
+        item_events.add_for_task(task, kind, task.worker)
       end
     end
     task.state = state

@@ -88,9 +88,12 @@ class PlanEvent(JSONFields):
     - `retrying`: An attempt has failed, and the item will be tried again.
     - `released`: The item's agent has given the item up.
     - `lost`: The item's agent has died, or its lease has expired.
+    - `removed`: An agent has removed the item.
     """
     agent: str
     """The agent that had claimed or edited the item. It is "" for the task of a worker."""
+    blockers: tuple[str, ...] = ()
+    """What the agent has reported, if the kind is `blocked`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -486,6 +486,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         return await self._start_task(start, request)
 
     async def _start_task(self, start: ItemStart, request: TaskRequest) -> EnqueueResult:
+        # An item that a restricted token has written could read the tenant's memory for that token.
         # The register is written in the same edit as the token's changes, so a replica that has
         # those changes also has the register.
         editor = self.register(RESTRICTED_EDITOR).get()

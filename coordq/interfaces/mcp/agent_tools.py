@@ -279,7 +279,7 @@ async def task_progress(
     message: Annotated[str, "Your state and branch, which a successor would get."] = "",
     done: float | None = None,
     total: float | None = None,
-    blockers: Annotated[Sequence[str], "What stops you. Past solutions are returned."] = (),
+    blockers: Annotated[Sequence[str], "What still stops you. Past solutions are returned."] = (),
 ) -> Answer:
     """Report progress on a claimed task, and renew its lease. Omitted numbers stay as they are.
 

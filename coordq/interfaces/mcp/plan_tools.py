@@ -20,9 +20,10 @@ from coordq.coordination.plans.crdt.replica import draft_plan
 from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
+from coordq.coordination.plans.tasks.outlook import classify_items
 from coordq.coordination.plans.tasks.readiness import readiness_error, waiting_items
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
-from coordq.interfaces.agent_notices import not_repeated_notice
+from coordq.interfaces.agent_notices import reopening_notice, rounds_of
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import task_result
@@ -33,6 +34,7 @@ from coordq.interfaces.policy.plans import (
     check_start,
     edit_lock,
     sign_edits,
+    sign_plan,
 )
 from coordq.interfaces.policy.reporting import log_call
 
@@ -83,7 +85,7 @@ async def plan_show(
             **events,
             **await _masked_fields(ctx, copy[item]),
             waits_for=waiting.get(item),
-            outcome=await _outcome(ctx, copy[item]),
+            outcome=await _outcome(ctx, copy[item].task_id),
         )
     items = copy.items()
     conflicts = mask_edits(await copy.all_conflicts())
@@ -120,7 +122,11 @@ async def _wait_for_events(
 async def _describe_events(ctx: ToolContext, plan: PlanView, news: PlanEvents) -> Answer:
     """Returns the events with their items' results or blockers, which saves the lead a call."""
     names = dict.fromkeys(event.item for event in news.events if event.item in plan)
-    outcomes = {name: await _outcome(ctx, plan[name]) for name in list(names)[:OUTCOMES_SHOWN]}
+    outcomes = {
+        # A review that has sent work back is already in its next round.
+        name: await _outcome(ctx, plan[name].task_id or plan[name].earlier_task_id)
+        for name in list(names)[:OUTCOMES_SHOWN]
+    }
     return {
         "cursor": news.cursor,
         "events": [without_empty(**event.to_json()) for event in news.events],
@@ -138,14 +144,14 @@ async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
     return mask_item_arguments(fields, await ctx.client.catalog.find(name) if name else None)
 
 
-async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
+async def _outcome(ctx: ToolContext, task_id: str | None) -> Answer:
     """Returns the `task_result` of an item's task, or the reason why it is unavailable."""
-    if not item.task_id:
+    if not task_id:
         return {}
     try:
         return {
-            "id": item.task_id,
-            **await task_result(ctx, id=item.task_id, max_chars=OUTCOME_CHARS),
+            "id": task_id,
+            **await task_result(ctx, id=task_id, max_chars=OUTCOME_CHARS),
         }
     except CoordqError as error:
         return {"unavailable": error.message}
@@ -184,6 +190,7 @@ async def plan_edit(
         sign_edits(ctx.policy, replica)
         _check_after(replica, items)
         await check_edit(ctx.policy, replica, items)
+        rounds = rounds_of(replica)
         try:
             not_repeated = replica.update(items)
         except Conflict as error:
@@ -191,6 +198,7 @@ async def plan_edit(
                 raise
             hint = "With these tools, a task ends with task_finish, task_fail or task_cancel."
             raise Conflict(f"{error.message} {hint}") from error
+        note = reopening_notice(replica, rounds, not_repeated)
         await replica.sync()
         started = {}
         refused = {}
@@ -200,13 +208,13 @@ async def plan_edit(
                 if item.status in ENDED_STATUSES:
                     raise Conflict(f"Item {name!r} is {item.status}. To repeat it, set it to todo.")
                 options = await check_start(ctx.policy, item.to_dict())
+                sign_plan(ctx.policy, replica)
                 started[name] = (await replica.start(item, **options)).id
             # Record this item's error instead of failing the whole call. The edits have already
             # been applied, and other items may have started.
             except CoordqError as error:
                 log_call(ctx.caller, "plan_edit", error.code, plan=plan, start=name)
                 refused[name] = {"code": error.code, "message": error.message}
-    note = not_repeated_notice(not_repeated)
     return {"edited": len(items), **without_empty(started=started, not_started=refused, note=note)}
 
 
@@ -280,6 +288,7 @@ async def claim_item(
             return task
 
         if task := await ctx.wait_for(claim, wait, agent=me.name):
+            sign_plan(ctx.policy, replica)
             claimed = replica[task.args["item"]]
             # The round and the reason of a reopened item are in the claim's `predecessor`.
             hidden = dict.fromkeys(
@@ -287,17 +296,23 @@ async def claim_item(
             )
             fields = without_empty(**claimed.to_dict() | hidden)
             earlier = filter(None, map(replica.get, claimed.after))
-            outcomes = {entry.id: await _outcome(ctx, entry) for entry in earlier}
+            outcomes = {entry.id: await _outcome(ctx, entry.task_id) for entry in earlier}
             return task, without_empty(item=fields, earlier_items=outcomes)
         left = [entry.id for entry in replica if entry.status not in {"done", "cancelled"}]
         waiting = waiting_items(replica)
         left.sort(key=lambda name: name in waiting)  # List blocking items before blocked items.
         shown = [item] if item else left[:REASONS_SHOWN]
         return None, without_empty(
-            note="No item is free for you now." if left else "No item is left to do.",
+            note=_why_none(replica) if left else "No item is left to do.",
             counts=dict(Counter(entry.status for entry in replica)),
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
+
+
+def _why_none(plan: AsyncPlan) -> str:
+    if classify_items(plan, {}).can_progress:
+        return "No item is free for you now."
+    return "The plan cannot continue. Tell the lead, and change it only if that is your job."
 
 
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:

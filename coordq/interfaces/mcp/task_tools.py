@@ -187,7 +187,7 @@ async def task_list(
             holder=None if ctx.caller.is_restricted else task.worker,
         )
         for task in page
-        if ctx.policy.may_see(task)
+        if ctx.policy.may_see(task) and await ctx.policy.may_use_plan_of(task)
     ]
     # Give a restricted caller no cursor, because it could reveal other callers' tasks and tenants.
     if ctx.caller.is_restricted:

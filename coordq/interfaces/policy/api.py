@@ -316,13 +316,13 @@ class CallerPolicy:
         if self.can_exist(task_id):
             with suppress(TaskNotFound):
                 task = (await self.client.engine.run(get_task(task_id, large_args=large_args))).task
-                if self.may_see(task) and await self._may_use_plan_of(task):
+                if self.may_see(task) and await self.may_use_plan_of(task):
                     return task
         return None
 
-    async def _may_use_plan_of(self, task: Task) -> bool:
+    async def may_use_plan_of(self, task: Task) -> bool:
         """Checks the plan of a claimed item, whose task has no tenant even if the plan has one."""
-        if task.queue != PLAN_ITEMS_QUEUE or task.spec.tenant or not self.caller.is_restricted:
+        if task.queue != PLAN_ITEMS_QUEUE or self.caller.tenant or not self.caller.is_restricted:
             return True
         plan = (task.args or {}).get("plan")
         return isinstance(plan, str) and await self.may_use_plan(plan)

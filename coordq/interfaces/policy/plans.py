@@ -87,6 +87,12 @@ def sign_edits(policy: CallerPolicy, plan: PlanView) -> None:
         plan._replica.added_to_edits.append(write)  # noqa: SLF001 - not for applications
 
 
+def sign_plan(policy: CallerPolicy, plan: PlanView) -> None:
+    """Like `sign_edits`, for a restricted caller that starts or claims an item without an edit."""
+    if policy.caller.is_restricted:
+        plan.register(RESTRICTED_EDITOR).set(policy.caller.name)
+
+
 async def check_edit(
     policy: CallerPolicy, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
 ) -> None:

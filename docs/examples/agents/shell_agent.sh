@@ -3,15 +3,21 @@
 # COMMAND reads each claim as JSON, and prints the item's result.
 plan=$1 me=$2
 shift 2
+export COORDQ_PLAN_EDIT_ME="$me" # the default of `coordq plan edit --me`
+output=$(mktemp)
+trap 'rm -f "$output"' EXIT
 
 while claim=$(coordq task claim --plan "$plan" --me "$me" --wait "${WAIT:-10m}" --json); do
     token=$(printf %s "$claim" | jq -r .token)
-    # Renew the lease for as long as this script lives.
-    while sleep 20 && kill -0 $$ && coordq task beat "$token"; do :; done >/dev/null 2>&1 &
-    if result=$(printf %s "$claim" | "$@"); then
-        coordq task finish "$token" --text "$result"
+    printf %s "$claim" | "$@" >"$output" &
+    work=$!
+    # Renew the lease. Stop COMMAND if the claim is lost, or if this script is killed.
+    (while sleep 20 && kill -0 $$ && coordq task beat "$token"; do :; done; kill $work) >/dev/null 2>&1 &
+    beats=$!
+    if wait $work; then
+        jq -Rs 'rtrimstr("\n")' "$output" | coordq task finish "$token" --result @-
     else
-        coordq task finish "$token" --error "$1 has failed: $result"
+        coordq task finish "$token" --error "$1 has failed"
     fi
-    kill $!
+    kill $beats
 done

@@ -119,7 +119,11 @@ local function store_plan_outcome(plan, id, state, task)
   note_plan_change(plan)
   --- @include plan_tasks/lib/item_events
   local kinds = { [STATE.SUCCEEDED] = 'done', [STATE.FAILED] = 'failed' }
-  item_events.add_for_task(plan, id, kinds[state] or 'cancelled', task.worker)
+  -- An unclaimed placeholder is cancelled when its item is reopened, which is no news for a lead.
+  local is_unclaimed = task.name == 'plan-item' and task.state ~= STATE.RUNNING
+  if kinds[state] or not is_unclaimed then
+    item_events.add_for_task(task, kinds[state] or 'cancelled', task.worker or '-')
+  end
   if state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   -- Prevent a rewind of the task (see journal/rewind), because the plan now counts its item as
   -- done.

@@ -72,10 +72,8 @@ local function release_claim(task, what, crashed)
     make_ready(task, true)
     if has_flag(task, FLAG.HOLDS_PERMITS) then get_limits().keep_for_a_minute(task) end
     add_event(task.id, what, task, fence .. ' ' .. worker)
-    local plan = option(task, OPTION.PLAN)
-    if plan then
-      --- @include plan_tasks/lib/item_events
-      item_events.add_for_task(plan, task.id, what == 'released' and what or 'lost', worker)
-    end
+    --- @include plan_tasks/lib/item_events
+    local item_kinds = { released = 'released', crashed = 'lost', ['lease-expired'] = 'lost' }
+    item_events.add_for_task(task, item_kinds[what], worker)
   end
 end

@@ -333,9 +333,8 @@ local function make_waits()
     end
     if wait.kind == 'approval' then
       redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id)
-      local plan = option(task, OPTION.PLAN)
       --- @include plan_tasks/lib/item_events
-      if plan then item_events.add_for_task(plan, task.id, 'blocked') end
+      item_events.add_for_task(task, 'blocked', '-')
     end
     local what = string.gsub(wait.kind == 'signal' and wait.name or wait.key, '%c', ' ')
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))

@@ -177,6 +177,31 @@ def test_a_task_sends_back_only_for_its_own_item(fleet: PlanFleet) -> None:
     assert ran == ["build", "docs", *["test", "review", "build"] * 2, "test", "review", "merge"]
 
 
+def test_a_parallel_review_can_be_reopened_in_the_same_edit(fleet: PlanFleet, ada: Plan) -> None:
+    """Its approval of the earlier build then does not count."""
+    ada.update({"audit": {"after": ["test"]}, "merge": {"after": ["review", "audit"]}})
+    review = take(ada, "review")
+    audit = take(fleet.open("sam"), "audit")
+    ada.refresh()
+
+    assert ada.update({"build": {"status": "todo"}, "audit": {"status": "todo"}}) == []
+    review.finish()
+    audit.finish("approved")
+
+    assert sorted(do_the_rest(ada)) == ["audit", "build", "merge", "review", "test"]
+
+
+def test_the_claimant_of_an_items_task_sends_work_back_too(fleet: PlanFleet, ada: Plan) -> None:
+    """The item names a task, which an outside agent runs."""
+    ada["review"].update(task="review")
+    ada.start("review")
+    assert fleet.client.tasks.claim(me="rita")
+    rita = fleet.open("rita")
+
+    assert rita["build"].update(status="todo") == []
+    assert [item.round for item in rita] == [2, 2, 2, 1]
+
+
 def test_a_misspelled_item_is_not_added_by_reopening_it(ada: Plan) -> None:
     """The review would count as done."""
     with pytest.raises(NotFound, match="biuld"):
@@ -228,7 +253,9 @@ def test_a_lead_misses_no_event_between_two_calls(fleet: PlanFleet, ada: Plan) -
     review.blocked("Which style?")
     review.progress(2, 3, blockers=["Which style?"])
     review.release()
-    take(rita).fail("Crashed", delay=0)
+    review = take(rita)
+    review.blocked("Which style?")
+    review.fail("Crashed", delay=0)
     take(rita).beat(0.1)
     latest = fleet.client.plans.wait("p", after=cursor, timeout=0).cursor
     assert fleet.client.plans.wait("p", after=latest, timeout=60).events
@@ -237,9 +264,12 @@ def test_a_lead_misses_no_event_between_two_calls(fleet: PlanFleet, ada: Plan) -
     ada["review"].update(status="todo")
     ada["review"].update(status="done")
     take(ada).finish()
+    ada.remove("merge")
+    ada.sync()
 
-    by_rita = [f"review {kind} rita" for kind in ("blocked", "released", "retrying", "lost")]
-    by_ada = ["review failed ada", "review done ada", "merge done ada"]
+    kinds = "blocked", "released", "blocked", "retrying", "lost"
+    by_rita = [f"review {kind} rita" for kind in kinds]
+    by_ada = ["review failed ada", "review done ada", "merge done ada", "merge removed ada"]
     assert events(fleet, cursor) == by_rita + by_ada
 
 
@@ -297,7 +327,7 @@ def test_the_shell_follows_the_rules_of_python(fleet: PlanFleet, shell: Shell) -
     """An invalid edit creates no plan."""
     cycle = '{"a": {"after": ["b"]}, "b": {"after": ["a"]}}'
     assert shell("plan", "edit", "p", "--items", cycle).exit_code == 5
-    assert shell("plan", "edit", "p", "biuld", "--reopen", "No test").exit_code == 3
+    assert shell("plan", "edit", "p", "biuld", "--status", "done").exit_code == 3
     assert shell("plan", "edit", "p", "--items", "[]").exit_code == 2
     assert fleet.client.plans.list() == []
     assert "not in the plan: build" in shell("plan", "edit", "p", "test", "--after", "build").stderr
@@ -311,7 +341,9 @@ def test_the_shell_follows_the_rules_of_python(fleet: PlanFleet, shell: Shell) -
     assert (test["item"]["id"], test["inputs"]) == ("test", {"build": "commit 1"})
     shell.line("task", "finish", test["token"])
 
-    reopened = shell("plan", "edit", "p", "build", "--reopen", "Too slow")
+    reopen = "plan", "edit", "p", "build", "--reopen", "Too slow"
+    assert shell(*reopen).exit_code == 2
+    reopened = shell(*reopen, COORDQ_PLAN_EDIT_ME="lead")
 
     assert "will not be repeated: test. To repeat them" in reopened.stderr
     assert shell.json(*claim)["predecessor"]["reason"] == "Too slow"

@@ -60,7 +60,9 @@ async def test_the_lead_gets_the_blocker_with_the_event(url: str) -> None:
 
         answer = await lead("plan_show", plan="p", cursor=cursor, wait=50)
 
-        assert answer["events"] == [{"item": "a", "kind": "blocked", "agent": "ada"}]
+        assert answer["events"] == [
+            {"item": "a", "kind": "blocked", "agent": "ada", "blockers": ["Which style?"]}
+        ]
         assert answer["outcomes"]["a"]["progress"]["blockers"] == ["Which style?"]
         assert "events" not in await lead("plan_show", plan="p", cursor=answer["cursor"])
 
@@ -92,7 +94,13 @@ async def test_a_restricted_token_cannot_use_the_plan_of_a_tenant(
     """No worker runs the plan yet. A token without restrictions still can."""
     with client.plans.open("p", me="lead") as plan:
         options = {"tenant": "acme"} if how == "option" else {}
-        plan.update({"job": {"task": "scan", "options": options}, "manual": {}, "free": {}})
+        plan.update(
+            {
+                "job": {"task": "scan", "options": options},
+                "manual": {"options": options},
+                "free": {},
+            }
+        )
         claim = plan.claim("manual")
         assert claim
         if how == "start":
@@ -112,9 +120,9 @@ async def test_a_restricted_token_cannot_use_the_plan_of_a_tenant(
         for tool, arguments in calls:
             assert "runs for a tenant" in await narrow.error(tool, plan="p", **arguments)
 
-        if how != "option":
-            assert await narrow("plan_show") == {"plans": []}
-            assert "task-not-found" in await narrow.error("task_cancel", id=claim.id)
+        assert await narrow("plan_show") == {"plans": []}
+        assert "task-not-found" in await narrow.error("task_cancel", id=claim.id)
+        assert (await narrow("task_list", queue="plan-items"))["tasks"] == []
         assert len((await narrow.of("ada")("plan_show", plan="p"))["items"]) == 3
 
 
@@ -136,3 +144,42 @@ async def test_a_plan_that_a_restricted_token_has_edited_runs_for_no_tenant(
         task_ids = await asyncio.to_thread(client.plans.run("p", tenant="acme").result, 60)
 
     assert client.tasks.result(task_ids["extra"]) == "as acme"
+
+
+async def test_a_claim_of_a_restricted_token_closes_the_plan_to_tenants(
+    url: str, client: Client
+) -> None:
+    """The tenant's task would read the token's result. Its claim is listed while no tenant runs."""
+    with client.plans.open("p", me="lead") as plan:
+        plan.update({"gate": {}, "job": {"task": "scan", "after": ["gate"]}})
+        plan.sync()
+        async with tools(url, "narrow") as narrow:
+            await narrow("agent_register")
+            await narrow("task_finish", token=(await narrow("task_claim", plan="p"))["token"])
+            assert len((await narrow("task_list", queue="plan-items"))["tasks"]) == 1
+
+        with pytest.raises(InvalidInput, match="restricted token 'narrow'"):
+            plan.start("job", tenant="acme")
+
+
+async def test_a_reviewer_is_told_what_its_edit_repeats(url: str) -> None:
+    """The lead gets the result of the rejecting review, and a failed plan says that it is stuck."""
+    rejection = {"build": {"status": "todo", "reason": "No test"}}
+    async with tools(url, "ada") as ada:
+        await ada("agent_register")
+        await ada("plan_edit", plan="p", items={"build": {}, "review": {"after": ["build"]}})
+        await ada("task_finish", token=(await ada("task_claim", plan="p"))["token"])
+        review = await ada("task_claim", plan="p")
+        cursor = (await ada("plan_show", plan="p"))["cursor"]
+
+        by_other = await ada.of("bob")("plan_edit", plan="p", items=rejection)
+        by_holder = await ada("plan_edit", plan="p", items=rejection)
+        await ada("task_finish", token=review["token"], result="rejected")
+
+        assert "ada holds review: if that is you" in by_other["note"]
+        assert by_holder["note"] == "These items will be repeated: review."
+        news = await ada("plan_show", plan="p", cursor=cursor)
+        assert news["outcomes"]["review"]["result"] == "rejected"
+        build = await ada("task_claim", plan="p")
+        await ada("task_fail", token=build["token"], error="Impossible", retry=False)
+        assert "cannot continue" in (await ada("task_claim", plan="p"))["note"]

@@ -40,7 +40,7 @@ from coordq.coordination.plans.crdt.rebase import (
     repeated,
 )
 from coordq.coordination.plans.crdt.rework import events_of, reorders_items, rework_writes
-from coordq.coordination.plans.crdt.send_back import Reopening, plan_reopening
+from coordq.coordination.plans.crdt.send_back import plan_reopening
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
@@ -244,18 +244,13 @@ class Replica:
                 raise InvalidInput(
                     f"This plan cannot be edited: {self.read_only}.", code="invalid-plan-edit"
                 )
-            states = self.generation.item
-            reopening = Reopening([check_write(write) for write in writes], set(), [])
-            is_from_agent = not self.me.startswith("task:")
-            if is_from_agent:
-                reopening = plan_reopening(self.generation, reopening.writes, self.me)
-            writes = [one for one in reopening.writes if self._is_change(states(one.item), one)]
+            writes = [check_write(write) for write in writes]
+            if self.me.startswith("task:"):
+                writes, not_repeated = self._changing(writes), list[str]()
+            else:
+                writes, not_repeated = self._complete_edit(writes)
             if not writes:
-                return reopening.not_repeated
-            if is_from_agent:
-                check_no_new_cycle(self.generation, writes)
-                writes = [*writes, *rework_writes(states, writes, reopening.repeated)]
-                writes += self.added_to_edits
+                return not_repeated
             number = self.last_number + 1
             text = PlanEdit(self.writer, number, self.me, self._now_ms(), writes).text()
             if (size := len(text.encode())) > EDIT_BYTES_MAX:
@@ -271,7 +266,19 @@ class Replica:
             self._changes.extend(self.generation.log[-len(writes) :])
             if self.on_edit is not None:
                 self.on_edit()
-            return reopening.not_repeated
+            return not_repeated
+
+    def _complete_edit(self, given: Sequence[FieldWrite]) -> tuple[list[FieldWrite], list[str]]:
+        """Applies the rules for an agent's edit. Returns its writes, and what `edit` returns."""
+        reopening = plan_reopening(self.generation, given, self.me)
+        if writes := self._changing(reopening.writes):
+            check_no_new_cycle(self.generation, writes)
+            writes += list(rework_writes(self.generation.item, writes, reopening.repeated))
+            writes += self.added_to_edits
+        return writes, reopening.not_repeated
+
+    def _changing(self, writes: Sequence[FieldWrite]) -> list[FieldWrite]:
+        return [one for one in writes if self._is_change(self.generation.item(one.item), one)]
 
     def _is_change(self, state: ItemState, write: FieldWrite) -> bool:
         if not state.exists:

@@ -177,7 +177,9 @@ def reorders_items(edit: PlanEdit) -> bool:
 
 
 def events_of(edit: PlanEdit) -> Iterator[str]:
-    """Yields an event for each item that an agent ends or blocks by hand."""
+    """Yields an event for each item that an agent ends, blocks or removes by hand."""
     for write in () if edit.by.startswith("task:") else edit.writes:
         if write.field == "status" and write.value in (*ENDED_STATUSES, "blocked"):
             yield f"{write.item} {write.value} {edit.by}"
+        elif write.removes_item:
+            yield f"{write.item} removed {edit.by}"

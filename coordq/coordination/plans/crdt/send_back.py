@@ -37,9 +37,10 @@ def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me:
     graph = generation.dependents
     reasons = {write.item: write.value for write in writes if write.field == "reason"}
     statuses = {write.item: write.value or "todo" for write in writes if write.field == "status"}
-    if missing := [item for item in reasons if reasons[item] and not states(item).exists]:
+    set_to_todo = [item for item, status in statuses.items() if status == "todo"]
+    reopened = {item for item in set_to_todo if states(item).exists}
+    if missing := [item for item in set_to_todo if item not in reopened and reasons.get(item)]:
         raise item_not_found(missing[0])
-    reopened = {item for item in statuses if statuses[item] == "todo" and states(item).exists}
     if not reopened:
         return Reopening(list(writes), set(), [])
 
@@ -54,22 +55,25 @@ def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me:
     for item in sorted(reopened):
         reason = reasons.get(item)
         if item in sent_back:
-            reason = reason or f"{me} has sent it back from the item {min(held - {item})}."
-        completed += _reason_writes(states(item), reason)
+            reason = reason or f"{me} has sent it back while working on {', '.join(sorted(held))}."
+        completed += _reason_writes(states(item), reason, replaces=item in held)
     for item in sorted(between):
         if is_started(states(item)):
             completed += repeat_writes(states(item))
-            completed += _reason_writes(states(item), f"{me} has sent {min(sent_back)} back.")
+            reason = f"{me} has sent {', '.join(sorted(sent_back))} back."
+            completed += _reason_writes(states(item), reason, replaces=True)
     others = dependents - between - statuses.keys() - removed
     not_repeated = sorted(item for item in others if _keeps_outcome(states(item)))
-    return Reopening(completed, held | sent_back, not_repeated)
+    # The editor may also reopen a parallel review of the work that it sends back.
+    repeated = held | sent_back | reachable(sent_back, graph.of)
+    return Reopening(completed, repeated, not_repeated)
 
 
 def _is_held(state: ItemState, me: str) -> bool:
-    if state.current("task"):
-        # One agent may run several tasks of a plan at once, so its name is not enough.
-        claim = handler_state.current_task_claim(handler_state.task_namespace.get() or "")
-        return claim is not None and state.value("task_id") == claim.id
+    claim = handler_state.current_task_claim(handler_state.task_namespace.get() or "")
+    if claim is not None and state.current("task"):
+        # The agent of a worker may run several tasks of a plan at once, so its name is not enough.
+        return bool(state.value("task_id") == claim.id)
     return state.value("status") in HELD_STATUSES and state.value("assignee") == me
 
 
@@ -77,9 +81,10 @@ def _keeps_outcome(state: ItemState) -> bool:
     return is_started(state) and state.value("status") not in {"failed", "cancelled"}
 
 
-def _reason_writes(state: ItemState, reason: str | None) -> list[FieldWrite]:
-    """Sets the reason of a reopened item. An item that is already reopened gets both reasons."""
-    earlier = None if state.value("status") in ENDED_STATUSES else state.value("reason")
+def _reason_writes(state: ItemState, reason: str | None, *, replaces: bool) -> list[FieldWrite]:
+    """Sets the reason of a reopened item. An unfinished item keeps its earlier reason too."""
+    is_settled = replaces or state.value("status") in ENDED_STATUSES
+    earlier = None if is_settled else state.value("reason")
     if earlier and reason and reason not in earlier:
         return [FieldWrite(state.name, "reason", "set", f"{earlier}\n{reason}")]
     if earlier:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from coordq.base.clock import monotonic
+from coordq.base.json_fields import read_json
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanCursor
 from coordq.coordination.plans.model import PlanEvent, PlanEvents, plan_not_found
@@ -52,7 +53,12 @@ async def wait_for_events(
         command = "XREAD", "COUNT", EVENTS_PER_READ, *block, "STREAMS", key, after
         if reply := await engine.execute(plan.shard, *command, timeout_s=block_s):
             entries = dict(reply)[key.encode()]
-            events = tuple(PlanEvent(*fields[1].decode().split(" ")) for _, fields in entries)
+            events = tuple(_parse_event(fields[1]) for _, fields in entries)
             return PlanEvents(events, entries[-1][0].decode())
         if monotonic() >= deadline:
             return PlanEvents((), after)
+
+
+def _parse_event(text: bytes) -> PlanEvent:
+    item, kind, agent, *blockers = text.decode().split(" ", 3)
+    return PlanEvent(item, kind, agent, tuple(read_json(blockers[0])) if blockers else ())

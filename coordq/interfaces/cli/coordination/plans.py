@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base.wording import did_you_mean, pluralize
 from coordq.errors import NotFound
-from coordq.interfaces.agent_notices import not_repeated_notice
+from coordq.interfaces.agent_notices import reopening_notice, rounds_of
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
@@ -21,6 +21,9 @@ from coordq.interfaces.cli.shared_options import (
 )
 from coordq.interfaces.cli.views import plans as views
 from coordq.interfaces.cli.views.table import print_json, print_table, print_text
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.plan_view import PlanView
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -67,7 +70,7 @@ def plan_list(cli: GlobalOptions) -> None:
 @option("--assignee NAME", "The only agent that may claim the item.")
 @option("--role NAME", "The role that an agent needs for the item.")
 @option("--status NAME", "A new status, such as done or cancelled.")
-@option("--reopen REASON", "Have the item done again, for this reason.")
+@option("--reopen REASON", "Have the item done again, for this reason. It needs --me.")
 @option("--items JSON", "Any fields of any items, by ID. null removes an item. @FILE reads a file.")
 def plan_edit(
     cli: GlobalOptions, *, name: str, item: str | None, me: str | None, **options: Any
@@ -79,25 +82,42 @@ def plan_edit(
     """
     from coordq.coordination.plans.crdt.replica import draft_plan
 
-    edits = _read_edits(item, given_options(options))
+    given = given_options(options)
+    if "reopen" in given and not me:
+        raise click.UsageError("--reopen needs --me: the name under which you claim items.")
+    # A misspelled name must not add a plan or an item that only has a status.
+    must_exist = bool(given.keys() & {"reopen", "status"}) and "title" not in given
+    edits = _read_edits(item, given)
     author = me or user_name()
     try:
         plan = cli.client.plans.open(name, me=author, create=False)
     except NotFound:
+        if must_exist:
+            raise
         draft_plan().update(edits)  # An invalid edit must not leave an empty plan behind.
         plan = cli.client.plans.open(name, me=author)
     with plan:
-        added = [one for one in edits if one not in plan]
+        if must_exist and item:
+            _check_item(plan, name, item)
+        rounds = rounds_of(plan)
         not_repeated = plan.update(edits)
-        missing = {other for one in edits if one in plan for other in plan[one].after}
-        missing.difference_update(plan.ids())
-    lines = (f"{'added' if one in added else 'edited'} {one}" for one in edits)
-    cli.print({"edited": len(edits), "added": added, "not_repeated": not_repeated}, *lines)
-    if not_repeated:
-        cli.print_note(not_repeated_notice(not_repeated))
-    if missing:
-        cli.print_note(
-            f"These items are awaited, but not in the plan: {', '.join(sorted(missing))}."
+    verbs = {one: "edited" if one in rounds else "added" for one in edits}
+    verbs |= {one: "removed" for one in edits if one not in plan}
+    lines = (f"{verb} {one}" for one, verb in verbs.items())
+    cli.print({"items": verbs, "not_repeated": not_repeated}, *lines)
+    if notice := reopening_notice(plan, rounds, not_repeated):
+        cli.print_note(notice)
+    if missing := sorted({other for one in plan for other in one.after if other not in plan}):
+        cli.print_note(f"These items are awaited, but not in the plan: {', '.join(missing)}.")
+
+
+def _check_item(plan: PlanView, name: str, item: str) -> None:
+    if item not in plan:
+        hint = did_you_mean(item, plan.ids()) or "."
+        raise NotFound(
+            f"Plan {name} has no item {item!r:.110}{hint} `coordq plan show {name}` lists all.",
+            code="plan-item-not-found",
+            item=item,
         )
 
 
@@ -129,8 +149,7 @@ def plan_wait(cli: GlobalOptions, *, name: str, after: str | None, timeout: floa
     This prints a line for each event, and then a line with the cursor for the next call.
     """
     news = cli.client.plans.wait(name, after=after, timeout=timeout)
-    lines = (f"{event.item} {event.kind} {event.agent}".rstrip() for event in news.events)
-    cli.print(news, *lines, f"cursor {news.cursor}")
+    cli.print(news, *map(views.event_line, news.events), f"cursor {news.cursor}")
 
 
 @plan_command.command("show")
@@ -144,13 +163,7 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     plan = cli.client.plans.get(name)
     waiting = waiting_items(plan)
     if item is not None:
-        if item not in plan:
-            hint = did_you_mean(item, plan.ids()) or "."
-            raise NotFound(
-                f"Plan {name} has no item {item!r:.110}{hint} `coordq plan show {name}` lists all.",
-                code="plan-item-not-found",
-                item=item,
-            )
+        _check_item(plan, name, item)
         shown = mask_item(cli.client, plan[item].to_dict())
         cli.print_fields({**shown, "waits_for": waiting.get(item, [])}, views.item_fields)
         return

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from coordq.coordination.plans.calls import PlanInfo
     from coordq.coordination.plans.items import PlanItem
     from coordq.coordination.plans.milestones import PlanMilestone
-    from coordq.coordination.plans.model import PlanChange, PlanConflict
+    from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanEvent
     from coordq.coordination.plans.progress import PlanProgress
 
 PLAN_COLUMNS: Final[Columns[PlanInfo]] = (
@@ -74,6 +74,12 @@ def item_columns(blockers: Mapping[str, str]) -> Columns[PlanItem]:
 def item_fields(item: Mapping[str, Any]) -> Fields:
     """Returns the fields of an item that are not empty."""
     return [(name, _field_text(name, value)) for name, value in item.items() if value]
+
+
+def event_line(event: PlanEvent) -> str:
+    """Returns the item, the kind and the agent of an event, followed by any blockers."""
+    words = f"{event.item} {event.kind} {event.agent}".rstrip()
+    return f"{words}: {one_line('; '.join(event.blockers))}" if event.blockers else words
 
 
 def progress_lines(name: str, progress: PlanProgress) -> list[str]:
