@@ -18,6 +18,7 @@ SETTINGS = {
     "JSON": "Makes commands print JSON.",
     "DEBUG": "Makes commands print the traceback of an error.",
     "WORKER_TARGETS": "The files or modules that `coordq worker` loads. Defaults to `./workers`.",
+    "WORKER_SCRIPT": "Set by `run_worker`, so that a worker's children import the calling script.",
     "RQ_WORKER_QUEUES": "The queues of RQ that `coordq rq worker` serves.",
     "RELEASE": "The version of your code in the history of tasks. Defaults to a hash of the code.",
     "MAX_DEPTH": "How deeply a worker lets child tasks be nested. Defaults to 100.",

@@ -85,7 +85,7 @@ assert status.voters[0].state == "unreachable"
     "fake": """
 import coordq
 with coordq.connect("fake://") as client:
-    assert client.tasks.enqueue("job").get().state == "ready"
+    assert client.tasks.enqueue("job").describe().state == "ready"
 """,
     "signing": """
 import coordq, os, subprocess
@@ -240,7 +240,7 @@ from opentelemetry import trace
 instrument()
 span = trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))
 with coordq.connect() as client, trace.use_span(span):
-    assert "traceparent" in client.tasks.enqueue("job").get().spec.headers
+    assert "traceparent" in client.tasks.enqueue("job").describe().spec.headers
 """,
     "sentry": """
 import coordq, coordq.testing, sentry_sdk

@@ -88,7 +88,7 @@ def test_claims_lost_by_a_failover_are_released(
         assert handle.result(timeout=60) == 1, "no attempt was spent"
         (_, _, lost), (_, _, held) = started(gate)
         assert held > lost
-        assert handle.get().crashes == 0
+        assert handle.describe().crashes == 0
 
 
 def test_lost_writes_leave_a_consistent_state(
@@ -114,7 +114,7 @@ def test_lost_writes_leave_a_consistent_state(
     client.engine.execute(0, "DEL", leader_key)
 
     with pytest.raises(TaskNotFound):
-        vanished.get()
+        vanished.describe()
     assert client.tasks.enqueue("job", unique="free again").created
     assert shard.heartbeat(held, lost).lost == (lost.key,), "Redis does not know that claim"
     assert shard.finish_one(lost) == "stale"

@@ -112,7 +112,7 @@ def test_no_public_parameter_takes_only_seconds() -> None:
 
 
 def spec_of(client: Client, **options: Any) -> Any:
-    return client.tasks.enqueue("a", **options).get().spec
+    return client.tasks.enqueue("a", **options).describe().spec
 
 
 def schedule_of(client: Client, **options: Any) -> Any:

@@ -33,7 +33,7 @@ def claimed(client: Client, **selection: Any) -> bool:
 
 def state_after(client: Client, size: int) -> str:
     parents = [client.tasks.enqueue("parent")] * size
-    return client.tasks.enqueue("job", depends_on=iter(parents)).get().state
+    return client.tasks.enqueue("job", depends_on=iter(parents)).describe().state
 
 
 def memory(client: Client) -> Any:
@@ -59,7 +59,11 @@ def listened_topics(patterns: list[str]) -> int:
 CALLS: dict[str, tuple[Callable[[Client, int], Any], Any, Any]] = {
     "enqueue_many": (lambda c, n: len(c.tasks.enqueue_many([("job", {})] * n)), 0, 1),
     "depends_on": (state_after, "ready", "waiting"),
-    "limits": (lambda c, n: len(c.tasks.enqueue("job", limits=["a"] * n).get().spec.limits), 0, 1),
+    "limits": (
+        lambda c, n: len(c.tasks.enqueue("job", limits=["a"] * n).describe().spec.limits),
+        0,
+        1,
+    ),
     "requeue": (lambda c, n: c.dead_letters.requeue(*[dead_letter(c)] * n), REFUSED, 1),
     "purge": (lambda c, n: c.dead_letters.purge(*[dead_letter(c)] * n), REFUSED, 1),
     "claim names": (lambda c, n: claimed(c, names=["job"] * n), REFUSED, True),

@@ -34,7 +34,7 @@ def shared(own_server: Server) -> Iterator[AsyncClient]:
 async def use(client: AsyncClient) -> None:
     """Use batches, more calls than there are connections, and waits."""
     handles = await asyncio.gather(*(client.tasks.enqueue("job") for _ in range(70)))
-    await asyncio.gather(*(handle.get() for handle in handles))
+    await asyncio.gather(*(handle.describe() for handle in handles))
     await client.bus.publish("news", 1)
     waiting = asyncio.create_task(handles[0].result(60))
     with pytest.raises(WaitTimeout):

@@ -62,7 +62,7 @@ def test_the_schedules_api_works_on_all_shards(client: Client) -> None:
         client.schedules.add(name, "job", cron="@daily", tz="Asia/Tokyo")
 
     assert [view.name for view in client.schedules.list()] == names
-    assert client.schedules.trigger("s3").get().spec.schedule == "s3"
+    assert client.schedules.trigger("s3").describe().spec.schedule == "s3"
     client.schedules.pause("s4")
     assert client.schedules.get("s4").paused
     for name in names:

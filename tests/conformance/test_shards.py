@@ -102,7 +102,7 @@ def test_a_busy_shard_leaves_slots_to_the_others(client: Client) -> None:
     """Its next task is always ready when the only slot becomes free."""
     first = client.tasks.enqueue("endless_chain", id=new_id(1))
     with InProcessWorker(client, agent, concurrency=1):
-        wait_until(lambda: first.get().state == "succeeded", what="the chain")
+        wait_until(lambda: first.describe().state == "succeeded", what="the chain")
 
         assert client.tasks.enqueue("span", id=new_id(2)).result(60)
 

@@ -89,7 +89,7 @@ def test_a_task_runs_and_its_result_is_kept(client: Client, worker: SimulatedWor
     handle = client.tasks.enqueue("job", {"n": 7, "text": "ünï\n\0"})
     ((shard, claim),) = worker.claim()
     assert claim.id == handle.id
-    assert handle.get().args == {"n": 7, "text": "ünï\n\0"}
+    assert handle.describe().args == {"n": 7, "text": "ünï\n\0"}
 
     assert shard.finish_one(claim, body=b'{"sum":7}') == "ok"
 
@@ -120,7 +120,7 @@ def test_large_arguments_come_back_whole(client: Client, worker: SimulatedWorker
     ((_, claim),) = worker.claim()
 
     assert len(claim.args) > 100_000
-    assert handle.get().args == {"text": text}
+    assert handle.describe().args == {"text": text}
 
 
 def test_a_retry_comes_back(client: Client, worker: SimulatedWorker) -> None:
@@ -128,8 +128,8 @@ def test_a_retry_comes_back(client: Client, worker: SimulatedWorker) -> None:
     handle = client.tasks.enqueue("job")
     ((shard, claim),) = worker.claim()
     shard.finish_one(claim, "retry", delay_ms=60_000)
-    assert handle.get().state is TaskState.SCHEDULED
-    assert (handle.get().error or {})["type"] == "Boom"
+    assert handle.describe().state is TaskState.SCHEDULED
+    assert (handle.describe().error or {})["type"] == "Boom"
 
     shard.make_due(claim.id)
 
@@ -251,7 +251,7 @@ def test_outcome_and_next_claim_are_one_call(client: Client, worker: SimulatedWo
 def test_a_claim_by_id_needs_the_current_version(client: Client, worker: SimulatedWorker) -> None:
     """Two callers that saw the same version must not both get the task."""
     handle = client.tasks.enqueue("job")
-    seen = handle.get()
+    seen = handle.describe()
     shard = worker.shard_for(handle.id)
     shard.claim_by_id(seen.id, seen.version)
 

@@ -93,7 +93,7 @@ async def test_the_async_client_notices_a_loss_too(server: Server) -> None:
 
         server.ask("FLUSHALL")
         with pytest.raises(TaskNotFound, match="has lost all data"):
-            await handle.get()
+            await handle.describe()
 
 
 @pytest.mark.quick
@@ -169,7 +169,7 @@ def test_reports_age_and_explain_only_their_period(server: Server, client: Clien
 
     assert [finding.grade for finding in check_data_losses(Inspection(client))] == ["warn", "info"]
     with pytest.raises(TaskNotFound, match="has expired"):
-        expired.get()
+        expired.describe()
 
 
 def test_a_mark_that_was_trimmed_is_no_loss(server: Server, client: Client) -> None:
@@ -440,7 +440,7 @@ def test_eviction_is_reported_once_and_explains_older_tasks(server: Server, clie
     server.config(maxmemory="100mb")
 
     with pytest.raises(TaskNotFound, match="has evicted keys"):
-        old.get()
+        old.describe()
     assert [loss.certain for loss in client.fleet.data_losses()] == [False, True]
     assert reported(client) == ["possible-data-loss", "data-loss"]
 

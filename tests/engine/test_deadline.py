@@ -58,7 +58,7 @@ def test_async_calls_to_a_silent_redis_end(
             server.pause()
             try:
                 enqueues = [client.tasks.enqueue("mail") for _ in range(200)]
-                reads = [handle.get() for _ in range(200)]
+                reads = [handle.describe() for _ in range(200)]
                 async with asyncio.timeout(60):
                     raised = await asyncio.gather(*enqueues, *reads, return_exceptions=True)
             finally:
@@ -100,7 +100,7 @@ def test_a_call_leaves_a_silent_primary_within_its_deadline() -> None:
         group.master.pause()
         try:
             wait_until(lambda: group.current_master()[1] == group.replica.port, within=120)
-            assert client.tasks.enqueue("mail").get().state == "ready"
+            assert client.tasks.enqueue("mail").describe().state == "ready"
         finally:
             group.master.resume()
 

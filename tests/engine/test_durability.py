@@ -125,7 +125,7 @@ def test_a_read_does_not_show_what_the_replicas_lack(trio: Trio, client: Client)
     with frozen(trio.replica):
         with durability.skip_replica_wait():
             task = client.tasks.enqueue("job")
-        unconfirmed(client, task.get)
+        unconfirmed(client, task.describe)
 
 
 def test_the_old_primary_of_a_planned_failover_acknowledges_nothing(
@@ -240,7 +240,7 @@ async def test_a_heartbeat_overtakes_calls_that_use_all_connections(
     ) as other:
         task = await other.tasks.enqueue("job")
         with frozen(trio.replica, trio.second_replica):
-            reads = asyncio.gather(*(task.get() for _ in range(async_pool.CALLS_MAX)))
+            reads = asyncio.gather(*(task.describe() for _ in range(async_pool.CALLS_MAX)))
             await wait_until_async(lambda: other.engine.durability.needs_replica_check(0))
             heartbeat = Call("tasks/heartbeat", 0, ("worker", 1000, "{}", "1"), list)
             await asyncio.wait_for(other.engine.run(heartbeat), PATIENT_S)
@@ -295,7 +295,7 @@ def test_it_is_off_by_default(trio: Trio, namespace: str) -> None:
     """Having replicas is not enough to pay for it."""
     waits_before = count_calls(trio.master, "wait")
     with connect(trio.master.url, namespace=namespace) as client:
-        client.tasks.enqueue("job").get()
+        client.tasks.enqueue("job").describe()
     assert count_calls(trio.master, "wait") == waits_before
 
 
@@ -306,7 +306,7 @@ def test_a_full_redis_still_confirms(trio: Trio, client: Client) -> None:
     try:
         with raises_code("redis-full"):
             client.tasks.enqueue("job")
-        assert task.get().name == "job"
+        assert task.describe().name == "job"
     finally:
         trio.master.config(maxmemory="0")
 

@@ -76,7 +76,7 @@ def store_work(client: Client) -> list[str]:
     done = client.tasks.enqueue("talkative", {"lines": 1}, limits=("api",))
     done.result(60)
     failed = client.tasks.enqueue("blocking", {"path": "/no/such/folder"}, max_attempts=1)
-    wait_until(lambda: failed.get().state.ended, what="a dead letter")
+    wait_until(lambda: failed.describe().state.ended, what="a dead letter")
     options: Any = {"expires": 9000, "result_ttl": 900, "cost": 2, "headers": {"a": "b"}}
     ready = client.tasks.enqueue("idle", {"n": 1}, tenant="acme", limits=("api",), **options)
     large = client.tasks.enqueue("idle", {"text": "x" * 20_000}, priority="high", unique="u")

@@ -85,7 +85,7 @@ def connect() -> None:
     g.db = sqlite3.connect(":memory:")
 
 with InlineRunner():
-    assert connect.delay().get().state == "succeeded"
+    assert connect.delay().describe().state == "succeeded"
 """
 APP_FIXTURE = """
 import pytest

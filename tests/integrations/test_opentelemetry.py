@@ -263,7 +263,7 @@ def test_concurrent_callers_keep_their_own_traces(url: str, spans: Any) -> None:
     async def enqueue_all() -> dict[str, str]:
         async with coordq.connect_async(url) as client:
             handles = await asyncio.gather(*(client.tasks.enqueue("job") for _ in range(20)))
-            return {one.id: (await one.get()).spec.headers["traceparent"] for one in handles}
+            return {one.id: (await one.describe()).spec.headers["traceparent"] for one in handles}
 
     stored = asyncio.run(enqueue_all())
 
@@ -279,7 +279,7 @@ def test_a_refused_task_marks_its_span(client: Client, spans: Any) -> None:
     with raises_code("queue-full"):
         client.tasks.enqueue("job", on_full="reject")
 
-    assert first.get().spec.headers == HEADERS
+    assert first.describe().spec.headers == HEADERS
     assert spans()[1].attributes["error.type"] == "queue-full"
 
 
@@ -384,8 +384,8 @@ def test_the_configured_propagator_decides(
     finally:
         propagate.set_global_textmap(default)
 
-    assert set(small.get().spec.headers) == {"traceparent", "x-context"}
-    assert set(large.get().spec.headers) == {"traceparent"}
+    assert set(small.describe().spec.headers) == {"traceparent", "x-context"}
+    assert set(large.describe().spec.headers) == {"traceparent"}
     assert caplog.text.count("the baggage is not passed on") == 1
 
 

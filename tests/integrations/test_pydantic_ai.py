@@ -329,10 +329,10 @@ def test_a_random_default_cannot_be_approved(client: Client) -> None:
     def pay(payment: Payment) -> None: ...
 
     handle = start(client, lambda _: output(agent))
-    wait_until(lambda: handle.get().state in {"suspended", "failed"})
+    wait_until(lambda: handle.describe().state in {"suspended", "failed"})
 
-    assert "argument 'payment' of the tool 'pay'" in str(handle.get().error)
-    assert handle.get().attempt == 1
+    assert "argument 'payment' of the tool 'pay'" in str(handle.describe().error)
+    assert handle.describe().attempt == 1
 
 
 def test_a_test_replaces_the_model_by_its_name(
@@ -358,7 +358,7 @@ def test_parallel_tools_wait_for_tasks_beside_a_running_step(client: Client) -> 
 
     assert handle.result(60) == "2 found 2 6 (5)"
     assert sorted(paid) == ["double 1", "double 3", "model", "model", "search 2"]
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
 
 
 @pytest.mark.parametrize("durable", [True, False])
@@ -495,7 +495,7 @@ def test_the_other_ways_to_run_an_agent_are_replayed_too(client: Client, method:
         client.tasks.approve(handle.id, request=next_request(client, handle.id).id)
 
     handle.result(60)
-    assert (paid, handle.get().attempt) == (["model", "delete 1", "model"] * 2, 1)
+    assert (paid, handle.describe().attempt) == (["model", "delete 1", "model"] * 2, 1)
 
 
 async def in_parallel_without_ids(_ctx: Context) -> Any:
@@ -531,7 +531,7 @@ def test_what_a_retry_cannot_cure_ends_the_task(client: Client, handler: Any, me
 
     with pytest.raises(TaskFailed, match=message):
         handle.result(60)
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
 
 
 def test_a_tool_that_waits_is_told_how_to_declare_it(client: Client) -> None:

@@ -220,7 +220,7 @@ def test_cancel_by_state_leaves_the_other_states(shell: Shell, client: Client) -
 
     assert shell.line("cancel", "--state", "scheduled", "--dry-run") == "would cancel 1 task"
     assert shell.json("cancel", "--state", "scheduled", "--yes") == {"cancelled": 1}
-    assert ready.get().state == "ready"
+    assert ready.describe().state == "ready"
 
 
 def test_dead_letters_are_selected_by_group(shell: Shell, dead_letter: DeadLetter) -> None:
@@ -333,7 +333,7 @@ def test_a_retry_of_a_flow_ignores_no_option(
     client.flows.cancel(handle.id)
 
     assert words in shell("retry", handle.id, *options.split()).stderr
-    assert handle.get().state == "cancelled"
+    assert handle.describe().state == "cancelled"
 
 
 def test_an_unknown_id_is_not_taken_for_a_flow(shell: Shell) -> None:

@@ -162,7 +162,7 @@ def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> No
     handle = client.flows.run(flow)
     assert "waits for its node first" in shell("why", handle.id).stdout
 
-    client.tasks.cancel(handle.get().node("first").id, reason="too dear")
+    client.tasks.cancel(handle.describe().node("first").id, reason="too dear")
 
     cause = "first: cancelled: too dear"
     assert cause in shell("why", handle.id).stdout
@@ -284,7 +284,7 @@ def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client
     flow.task("job")
     flow.on_success("cheer")
     handle = client.flows.run(flow)
-    node = handle.get().node("job").id
+    node = handle.describe().node("job").id
     end(client, node, "failed")
     assert f"kept for its flow {handle.id}" in shell.line("why", node)
     assert "cheer  [on_success]" in shell("flow", "show", handle.id).stdout
@@ -320,7 +320,7 @@ def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
     flow.task("second", after=flow.task("first"))
     flow.on_success("cheer")
     handle = client.flows.run(flow)
-    assert "It is a callback" in client.tasks.why(handle.get().node("cheer").id)
+    assert "It is a callback" in client.tasks.why(handle.describe().node("cheer").id)
 
     for name in ("first", "second", "cheer"):
         assert text_of(notices.why_flow_waits(client, handle.id)).startswith(f"node {name}: ")

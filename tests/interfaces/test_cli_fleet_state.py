@@ -177,8 +177,8 @@ def test_a_django_project_is_told_that_its_settings_are_not_read(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "manage.py").touch()
     monkeypatch.delitem(sys.modules, "django.conf", raising=False)
-    assert global_options._ignores_django_settings()
+    assert "Django" in global_options._ignored_setting()
     assert shell("queue", "list").stderr == ""
 
     monkeypatch.setitem(sys.modules, "django.conf", ModuleType("django.conf"))
-    assert not global_options._ignores_django_settings()
+    assert not global_options._ignored_setting()

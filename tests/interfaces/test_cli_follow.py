@@ -96,7 +96,7 @@ def test_a_coding_agent_is_followed_and_ends_with_its_step(
                 first_line = follower.stdout.readline()
                 handle.cancel()
             assert (first_line, follower.returncode) == (b"Working on: Run forever\n", 1)
-        wait_until(lambda: handle.get().state == end)
+        wait_until(lambda: handle.describe().state == end)
 
         # A very slow machine may reach the timeout before the program has written its pid.
         pid = pid_file.read_text().strip() if pid_file.exists() else ""

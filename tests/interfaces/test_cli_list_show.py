@@ -377,7 +377,7 @@ def test_an_approval_without_a_proposal_shows_none(shell: Shell, client: Client)
     flow = Flow("f")
     flow.approval("publish")
     handle = client.flows.run(flow)
-    task_id = handle.get().node("publish").id
+    task_id = handle.describe().node("publish").id
 
     approvals = shell("task", "approvals")
 

@@ -205,7 +205,7 @@ def test_list_waiting_tasks(shell: Shell, client: Client) -> None:
     """Those that wait for other tasks or for an approval."""
     flow = Flow("ask")
     flow.task("crawl", after=flow.approval("ship"), key="later")
-    ids = {node.key: node.id for node in client.flows.run(flow).get().nodes}
+    ids = {node.key: node.id for node in client.flows.run(flow).describe().nodes}
 
     for state, key in (("suspended", "ship"), ("waiting", "later")):
         assert [one["id"] for one in shell.json("list", "--state", state)] == [ids[key]]

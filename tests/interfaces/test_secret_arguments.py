@@ -201,7 +201,7 @@ def test_a_secret_of_several_lines_is_masked_when_it_is_indented(
     )
     run_burst(client, other)
 
-    shown = str(handle.get().error) + caplog.text
+    shown = str(handle.describe().error) + caplog.text
     assert_masked(shown)
     assert "Q==" not in shown
 
@@ -232,7 +232,7 @@ def test_every_text_of_a_progress_report_is_stored_masked(client: Client) -> Non
             handle.result(timeout=60)
 
     for handle in handles:
-        assert_masked(str(handle.get().progress))
+        assert_masked(str(handle.describe().progress))
 
 
 def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -250,7 +250,7 @@ def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFix
     handles = [by_name.enqueue(client), by_type.enqueue(client)]
     run_burst(client, other)
 
-    assert_masked(str([handle.get().error for handle in handles]))
+    assert_masked(str([handle.describe().error for handle in handles]))
     assert_masked(caplog.text)
 
 
@@ -297,7 +297,7 @@ async def test_the_dashboard_and_a2a_show_no_secret(client: Client) -> None:
 
     failed = client.tasks.enqueue("pay", ARGS, max_attempts=1).id
     run_burst(client, agent)
-    waiting = client.tasks.enqueue("pay", ARGS).get()
+    waiting = client.tasks.enqueue("pay", ARGS).describe()
 
     assert_masked(str(to_a2a(waiting, {})))
     async with client_for(create_app(client, authorize=lambda _: "ada")) as http:

@@ -67,7 +67,7 @@ with coordq.connect(url) as client:
         asyncio.run(use_async_client())
     handle = today.enqueue(client)
     run_burst(client, agent)
-    assert handle.get().result == int(year)
+    assert handle.describe().result == int(year)
     hang.enqueue(client)
     with raises(WaitTimeout):
         run_burst(client, agent, timeout=0.05)

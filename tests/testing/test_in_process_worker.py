@@ -75,7 +75,7 @@ def test_a_burst_runs_what_is_ready_and_what_follows(any_client: Client) -> None
     later = total.options(delay=3600).enqueue(any_client)
     run_burst(any_client, agent)
 
-    assert (summed.get().result, later.get().state) == (18, "scheduled")
+    assert (summed.describe().result, later.describe().state) == (18, "scheduled")
     with pytest.raises(TaskFailed, match="ZeroDivisionError"):
         failed.result()
 
@@ -93,7 +93,7 @@ def test_it_is_a_whole_worker(any_client: Client) -> None:
     """It answers messages and obeys a cancel, so a test sees what production does."""
     with InProcessWorker(any_client, agent):
         handle = endless.enqueue(any_client)
-        wait_until(lambda: handle.get().state == "running")
+        wait_until(lambda: handle.describe().state == "running")
         handle.cancel()
 
         with pytest.raises(TaskCancelled):
@@ -148,7 +148,7 @@ def test_a_handler_that_does_not_stop_is_left_behind(client: Client) -> None:
     release.set()
     wait_until(lambda: set(threading.enumerate()) <= threads, what="the end of its threads")
 
-    assert handle.get().state == "ready"
+    assert handle.describe().state == "ready"
 
 
 def test_a_burst_that_does_not_end_is_an_error(client: Client) -> None:
@@ -157,7 +157,7 @@ def test_a_burst_that_does_not_end_is_an_error(client: Client) -> None:
 
     with pytest.raises(WaitTimeout, match="still had tasks"):
         run_burst(client, agent, timeout=0.1)
-    assert handle.get().state == "ready"
+    assert handle.describe().state == "ready"
 
 
 def test_a_worker_that_cannot_start_says_why(client: Client) -> None:
@@ -206,7 +206,7 @@ def test_a_burst_goes_on_until_a_failure_has_reached_all_nodes(client: Client) -
 
     run_burst(client, agent, concurrency=1)
 
-    assert handle.get().nodes[-1].state == "succeeded"
+    assert handle.describe().nodes[-1].state == "succeeded"
 
 
 def test_arguments_in_the_wrong_place_are_refused(client: Client) -> None:
@@ -225,7 +225,7 @@ def test_a_single_queue_may_be_given_as_text(client: Client) -> None:
 
     run_burst(client, agent, queues="sums")
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_its_agents_can_be_found_as_soon_as_the_block_begins(

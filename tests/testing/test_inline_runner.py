@@ -143,19 +143,19 @@ def test_the_error_of_a_task_is_raised_after_the_others_have_run(runner: InlineR
     with pytest.raises(KeyError, match="Raised by task 'fails' on attempt 1"):
         runner.run()
 
-    assert (events, failing.get().state) == (["later"], "scheduled")
+    assert (events, failing.describe().state) == (["later"], "scheduled")
 
 
 def test_skipping_delays_runs_retries_and_raises_only_the_last_error(runner: InlineRunner) -> None:
     """A task that recovers is no failure."""
     runner.skip_delays = True
 
-    assert fails.delay(times=2).get().result == 3
+    assert fails.delay(times=2).describe().result == 3
     with pytest.raises(KeyError, match="3"):
         fails.delay()
 
     runner.raise_errors = False
-    assert fails.delay().get().state == "failed"
+    assert fails.delay().describe().state == "failed"
 
 
 @pytest.mark.usefixtures("runner")
@@ -244,7 +244,7 @@ def test_children_flows_and_further_tasks_run(runner: InlineRunner) -> None:
         events.append("first")
         handle.result()
 
-    assert parent.delay().get().result == "child"
+    assert parent.delay().describe().result == "child"
     flow = Flow("map")
     flow.map(note, flow.task(note, {"text": [1, 2]}), into="text")
     runner.client.flows.run(flow)
@@ -273,7 +273,7 @@ def test_async_tests_run_async_tasks_on_their_own_loop(runner: InlineRunner) -> 
 
     async def test() -> None:
         handle = await loop_id.delay_async()
-        assert (await handle.get()).result == id(asyncio.get_running_loop())
+        assert (await handle.describe()).result == id(asyncio.get_running_loop())
         note.delay("blocking")
         runner.eager = False
         await note.delay_async("told")

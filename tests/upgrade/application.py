@@ -197,7 +197,7 @@ class Scenario:
 
     def reach(self, state: str, handle: coordq.TaskHandle[Any] | coordq.TypedHandle[Any]) -> str:
         """Waits until a task is in a state, and returns its id."""
-        wait_until(lambda: handle.get().state == state)
+        wait_until(lambda: handle.describe().state == state)
         return handle.id
 
     def result(self, task_id: str) -> Any:
@@ -451,7 +451,7 @@ class FailedFlow(Scenario):
         flow = coordq.Flow("failed", ttl=A_WEEK)
         flow.task(size, {"value": flow.task(declined, max_attempts=1)})
         handle = self.client.flows.run(flow)
-        wait_until(lambda: handle.get().state == "failed")
+        wait_until(lambda: handle.describe().state == "failed")
         return handle.id
 
     def finish(self, begun: Any) -> None:

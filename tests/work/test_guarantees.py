@@ -38,7 +38,7 @@ def test_each_run_of_a_parent_finds_the_same_child(client: Client) -> None:
 
     with InProcessWorker(client, agent):
         handle = parent.enqueue(client)
-        wait_until(lambda: handle.get().state == "failed")
+        wait_until(lambda: handle.describe().state == "failed")
         client.tasks.retry(handle.id)
 
         assert handle.result(timeout=60) == 7
@@ -119,11 +119,11 @@ def test_a_running_task_stores_its_result_while_enqueues_are_refused(
 
     with coordq.connect(server.url) as client, InProcessWorker(client, agent):
         handle = fill.enqueue(client)
-        wait_until(lambda: handle.get().state.ended)
+        wait_until(lambda: handle.describe().state.ended)
 
         with pytest.raises(RedisFull):
             fill.enqueue(client)
-        assert handle.get().result == "stored"
+        assert handle.describe().result == "stored"
 
 
 @pytest.mark.parametrize("settings", [{}, {"on_minority": "read-only"}], ids=["default", "strict"])

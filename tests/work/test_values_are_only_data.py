@@ -354,9 +354,9 @@ def test_an_error_code_in_a_users_text_does_not_undo_a_rejection(served: coordq.
     for decide in (served.tasks.reject, served.tasks.approve):
         wait_until(lambda: served.tasks.approvals(handle.id), what="the request")
         decide(handle.id)
-    wait_until(lambda: handle.get().state == "failed", what="the failure")
+    wait_until(lambda: handle.describe().state == "failed", what="the failure")
 
     served.tasks.retry(handle.id)
 
-    wait_until(lambda: handle.get().state in {"failed", "suspended"}, what="the second run")
-    assert handle.get().state == "failed"
+    wait_until(lambda: handle.describe().state in {"failed", "suspended"}, what="the second run")
+    assert handle.describe().state == "failed"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -44,6 +45,8 @@ This allows for a Sentinel failover, which by default starts only after 30 secon
 """
 _REDIS_IN_DOTENV: Final = re.compile(rb"^[^#\n]*\brediss?(\+\w+)?://", re.MULTILINE)
 """Matches a line such as `REDIS_URL=redis://localhost`, unless it is commented out."""
+_SIGNS_OF_USE: Final = ("catalog", "agents:revision", "plans")
+"""The keys that a worker, a registered agent and a plan leave in a namespace."""
 
 
 @dataclass(slots=True)
@@ -60,6 +63,8 @@ class GlobalOptions:
     """The value of --redis-timeout, or None if it was not given. See `timeout_s`."""
     consensus: str | None = None
     """The value of --consensus, for commands that use `consensus_option`."""
+    starts_a_team: bool = False
+    """Whether the command creates a plan or an agent, and so may be a namespace's first use."""
     _client: Client | None = None
 
     @property
@@ -92,16 +97,10 @@ class GlobalOptions:
         from coordq.work.process.trace_export import start_from_environment
 
         set_last_resort()
-        if self.url is None and _ignores_django_settings():
-            self.print_note(
-                "Using the private Redis, since this command does not read Django's settings. "
-                "Run `python manage.py coordq` instead, or set COORDQ_URL."
-            )
-        elif self.url is None and _ignores_dotenv_file():
-            self.print_note(
-                "Using the private Redis, since this command does not read .env. Pass --url, or "
-                "set COORDQ_URL."
-            )
+        is_fallback = self.url is None and not settings.get("URL")
+        ignored_setting = _ignored_setting() if is_fallback else ""
+        if ignored_setting:
+            self.print_note(ignored_setting)
         start_from_environment(own_process=True)
         client = connect(
             self.url,
@@ -110,7 +109,33 @@ class GlobalOptions:
             consensus=self.consensus,
         )
         self.extend_timeout(client.engine)
+        if is_fallback and not (ignored_setting or self.starts_a_team):
+            self._warn_if_unused(client)
         return client
+
+    def _warn_if_unused(self, client: Client) -> None:
+        """Says where the command is connected, if the application has never been there."""
+        from coordq.engine import keys
+
+        engine = client.engine
+        for shard in range(engine.shards):
+            root = keys.root(engine.namespace, shard)
+            if engine.execute(shard, "EXISTS", *(root + name for name in _SIGNS_OF_USE)):
+                return
+        warning = (
+            f"coordq: No worker has used the private Redis {engine.address}. If your application "
+            "uses another Redis, pass --url and --namespace, or set COORDQ_URL."
+        )
+
+        def warn_after_success() -> None:
+            # With --json, the stderr of a failed command has only the error.
+            if sys.exception() is None:
+                print_text(warning, err=True)
+
+        if self.json:
+            click.get_current_context().call_on_close(warn_after_success)
+        else:
+            print_text(warning, err=True)
 
     def stop_waiting_for_replicas(self) -> None:
         """Lets a monitoring command work without replicas, and warns if replicas are missing."""
@@ -163,20 +188,22 @@ class GlobalOptions:
             print_table(columns, items, empty=empty)
 
 
-def _ignores_django_settings() -> bool:
-    """Returns whether `coordq` was run in a Django project without manage.py or COORDQ_URL."""
+def _ignored_setting() -> str:
+    """Returns a note if Django's settings or a .env file may name the application's Redis."""
+    is_django_project = settings.django_settings_module() or Path("manage.py").is_file()
     # Under manage.py, django.conf is already imported.
-    if settings.get("URL") or "django.conf" in sys.modules:
-        return False
-    return bool(settings.django_settings_module()) or Path("manage.py").is_file()
-
-
-def _ignores_dotenv_file() -> bool:
-    """Returns whether COORDQ_URL is unset although a .env file contains a Redis URL."""
-    try:
-        return not settings.get("URL") and bool(_REDIS_IN_DOTENV.search(Path(".env").read_bytes()))
-    except OSError:
-        return False
+    if is_django_project and "django.conf" not in sys.modules:
+        return (
+            "Using the private Redis, since this command does not read Django's settings. "
+            "Run `python manage.py coordq` instead, or set COORDQ_URL."
+        )
+    with suppress(OSError):
+        if _REDIS_IN_DOTENV.search(Path(".env").read_bytes()):
+            return (
+                "Using the private Redis, since this command does not read .env. Pass --url, or "
+                "set COORDQ_URL."
+            )
+    return ""
 
 
 def _store(ctx: click.Context, param: click.Parameter, value: Any) -> None:

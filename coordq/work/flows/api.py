@@ -7,7 +7,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -39,6 +39,7 @@ from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import DEFAULTS, current_budgets
@@ -61,7 +62,7 @@ FLOWS: Final[CompletionKind[str]] = CompletionKind(
 )
 
 
-class AsyncFlowHandle:
+class AsyncFlowHandle(ExplainsCeleryNames):
     """A reference to a started flow, used to wait for, inspect, cancel or retry the flow."""
 
     __slots__ = ("_flows", "id")
@@ -98,9 +99,8 @@ class AsyncFlowHandle:
         """Yields the flow's progress after each change. See `client.flows.follow`."""
         return self._flows.follow(self.id, timeout=timeout)
 
-    async def get(self, *args: Never, **kwargs: Never) -> FlowView:
+    async def describe(self) -> FlowView:
         """Returns the flow's current state, including its tasks. Raises FlowNotFound."""
-        arguments.reject_for_get(args, kwargs)
         return await self._flows.get(self.id)
 
     async def summary(self) -> FlowView:

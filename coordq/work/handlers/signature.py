@@ -14,7 +14,7 @@ infinity, lone surrogates, and non-string dict keys that no type hint can restor
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -37,6 +37,7 @@ from coordq.work.tasks.argument_errors import (
     invalid_argument,
     no_such_parameter,
 )
+from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.model_values import ModelConverter, has_model_type
 from coordq.work.tasks.round_trip import ValueChanged
 from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
@@ -587,6 +588,8 @@ class Signature:
         except Exception as error:
             fault = "cannot be read back" if isinstance(error, ValueChanged) else "is not JSON"
             why = "an `await` is missing" if inspect.isawaitable(value) else first_line(error)
+            if _is_or_has_handle(value):
+                why = "return the `.id` of a handle instead of the handle"
             if "final_output" in dir(value):  # a run result from the OpenAI Agents SDK
                 why = "return its `.final_output` instead"
             raise InvalidInput(
@@ -627,3 +630,10 @@ class Signature:
 
     def _invalid(self, name: str, problem: str, *, path: str = "") -> InvalidArguments:
         return invalid_argument(self.task, name, problem, path=path)
+
+
+def _is_or_has_handle(value: object) -> bool:
+    """Returns whether a result is what `delay` returns, or a collection of such handles."""
+    inner = value.values() if isinstance(value, dict) else value
+    parts = inner if isinstance(inner, list | tuple | ValuesView) else [value]
+    return any(isinstance(part, ExplainsCeleryNames) for part in parts)

@@ -22,7 +22,7 @@ from collections.abc import (
     Iterator,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coordq.base import inline
@@ -31,6 +31,7 @@ from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
+from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import DEPENDS_ON, NAMES
@@ -72,7 +73,7 @@ _INSTEAD_OF_CELERY: Final = {
 H = TypeVar("H", bound="TaskHandle[Any] | AsyncTaskHandle[Any]")
 
 
-class _Typed(Generic[H]):
+class _Typed(ExplainsCeleryNames, Generic[H]):
     """The attributes shared by sync and async typed handles. None of them calls Redis."""
 
     __slots__ = ("_handler", "_has_default_client", "_raw")
@@ -136,9 +137,9 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    def get(self, *args: Never, **kwargs: Never) -> Task:
+    def describe(self) -> Task:
         """Returns the task's current state without waiting for a result. Raises TaskNotFound."""
-        return self._raw.get(*args, **kwargs)
+        return self._raw.describe()
 
     def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:
         """Cancels the task, or asks its worker to stop it. `force` skips the clean-up steps."""
@@ -185,9 +186,9 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    async def get(self, *args: Never, **kwargs: Never) -> Task:
+    async def describe(self) -> Task:
         """Returns the task's current state without waiting for a result. Raises TaskNotFound."""
-        return await self._raw.get(*args, **kwargs)
+        return await self._raw.describe()
 
     async def cancel(
         self, reason: str = "cancelled by request", *, force: bool = False
@@ -401,19 +402,33 @@ class TaskFunction(Generic[P, R]):
             inline.runner.note_call(self.handler, task)
 
     def _after_enqueue(self, task: OutgoingTask, raw_handle: Any) -> None:
-        typed = AsyncTypedHandle if inspect.iscoroutinefunction(raw_handle.get) else TypedHandle
+        typed = AsyncTypedHandle if inspect.iscoroutinefunction(raw_handle.result) else TypedHandle
         self.handler.hooks.after_enqueue(task, typed(self.handler, raw_handle))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Calls the plain function: no queue, no validation, no dependencies.
 
         A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.
+
+        Raises:
+            TypeError: The function takes a context, and the first argument is not one.
         """
-        ctx = args[0] if args else kwargs.get("ctx")
+        ctx = args[0] if args else kwargs.get(self._first_parameter())
         if isinstance(ctx, Context):
             call = functools.partial(self.handler.fn, *args, **kwargs)
             return ctx._on_direct_call(self.handler, call)  # noqa: SLF001 - not for handlers
+        # Celery supplies `self` in such a call. Here each argument would move by one place. A mock
+        # may stand in for the context, but `task_id` would also match many models of applications.
+        if self.handler.signature.shape.wants_context and not hasattr(ctx, "raise_if_cancelled"):
+            raise TypeError(
+                f"{self.__name__}() needs a context as its first argument when it is called "
+                "directly. Pass the caller's ctx, or coordq.testing.FakeContext() in a test, or "
+                f"enqueue the task with {self.__name__}.delay(...)."
+            )
         return self.handler.fn(*args, **kwargs)
+
+    def _first_parameter(self) -> str:
+        return next(iter(inspect.signature(self.handler.fn).parameters), "")
 
     # Hide `__getattr__` from type checkers, which would otherwise accept every attribute.
     if not TYPE_CHECKING:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import Final
 
 from coordq.base.names import check_choice, check_name, invalid_name
@@ -74,15 +73,3 @@ def check_selection(ids: tuple[object, ...], *, any_filter: bool, everything: bo
         )
     if ids and any_filter:
         raise InvalidOption("Select dead letters by ids or by filters, not by both.", option="ids")
-
-
-def reject_for_get(args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
-    """Raises InvalidOption if `handle.get` is given arguments.
-
-    Celery users may write `get(timeout=5)` to wait for a result, but coordq's `get` does not wait.
-    """
-    if args or kwargs:
-        raise InvalidOption(
-            "handle.get() takes no arguments, and returns the current state without waiting. To "
-            "wait for the result, write handle.result(timeout=...)."
-        )

@@ -525,6 +525,10 @@ class Worker:
         names = ", ".join(agent["name"] for agent in child.agents)
         agents = f"{names} ({pluralize(len(tasks), 'task')})"
         queues = ", ".join(child.queues)
+        weights = [weight for _, weight in self._settings.queues]
+        if len(weights) > 1 and not any(weights):
+            in_turns = ",".join(f"{queue}:1" for queue in child.queues)
+            queues += f", in strict order (with --queues {in_turns} they take turns)"
         _log.info("%s serves: %s from %s", child.label, agents, queues)
 
     def _handle(self, message: Message) -> None:

@@ -45,4 +45,4 @@ if __name__ == "__main__":
             try:
                 handle.result(timeout=60)
             except (TaskFailed, TaskCancelled):
-                print(handle.get().state, *client.tasks.logs(handle.id), sep="\n  ")
+                print(handle.describe().state, *client.tasks.logs(handle.id), sep="\n  ")

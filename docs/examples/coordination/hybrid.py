@@ -1,6 +1,6 @@
 """A hybrid: three voters decide, and 100 members hear the decision by gossip, with its epoch.
 
-    pip install 'coordq[gossip]'
+    pip install 'path/to/coordq[gossip]'
     python docs/examples/coordination/hybrid.py [MEMBERS]
 
 Members never ask the voters, so the load on the store does not grow with their number. Gossip keeps

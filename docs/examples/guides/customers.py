@@ -12,4 +12,5 @@ if __name__ == "__main__":
     coordq.get_client().limits.set("user", concurrency=1)
     for tenant in ["acme", "globex", "acme"]:
         handle = refresh_profile.options(tenant=tenant).delay(42)
-        print(tenant, "enqueued" if handle.created else "already waiting", handle.get().spec.limits)
+        outcome = "enqueued" if handle.created else "already waiting"
+        print(tenant, outcome, handle.describe().spec.limits)

@@ -16,4 +16,4 @@ if __name__ == "__main__":
     later = remind.options(at=tomorrow).delay("water the plants")
 
     print(soon.result(timeout=60))
-    print(later.get().state)
+    print(later.describe().state)

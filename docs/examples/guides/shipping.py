@@ -29,4 +29,4 @@ if __name__ == "__main__":
             try:
                 print(handle.result(timeout=60))
             except FlowFailed:
-                print("failed:", handle.get().cause)
+                print("failed:", handle.describe().cause)

@@ -512,7 +512,7 @@ async def flows(run: ScenarioRun) -> None:
     await handle.cancel()
     await handle.retry()
     await run.work()
-    await handle.get()
+    await handle.describe()
     await run.client.flows.progress(handle.id)
     await handle.retry()
     await handle.cancel()

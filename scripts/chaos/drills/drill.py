@@ -146,7 +146,7 @@ def stop_worker(client: coordq.Client, folder: Path, lease_s: float) -> tuple[st
     """Stop a whole worker for two leases, then continue it."""
     with worker(client, folder, "drill-sleeps", lease_s=lease_s) as stopped:
         handle = client.tasks.enqueue("long", {"seconds": lease_s / 4})
-        wait_until(lambda: handle.get().state == "running", "it runs")
+        wait_until(lambda: handle.describe().state == "running", "it runs")
         began = str(now_ms())
         tree = [stopped.pid, *children_of(client, "drill-sleeps")]
         for pid in tree:

@@ -203,7 +203,7 @@ def remember(text, memory=None):
     return memory.get(memory.add(text).id).scope
 
 def enqueue():
-    return child.delay().get().spec.tenant
+    return child.delay().describe().spec.tenant
 
 def in_pool(ctx: coordq.SyncContext):
     return [threads.submit(remember, ctx.task_id).result(), threads.submit(enqueue).result()]
@@ -267,7 +267,7 @@ def test_a_fake_context_gives_its_tenant_to_the_client(client: Client) -> None:
     @agent.task
     def learn(ctx: coordq.SyncContext) -> str:
         ctx.client.memory.add("note")
-        return ctx.client.tasks.enqueue("other").get().spec.tenant
+        return ctx.client.tasks.enqueue("other").describe().spec.tenant
 
     assert learn(FakeContext(tenant="acme", client=client)) == "acme"
     assert scopes_by_content(client) == {"note": "tenant:acme"}

@@ -136,8 +136,8 @@ def test_workers_leave_tasks_to_the_better_agent(client: Client) -> None:
 
     def deploy() -> bool:
         task = client.tasks.enqueue("deploy")
-        wait_until(lambda: task.get().state.ended)
-        return bool(task.get().result == "good")
+        wait_until(lambda: task.describe().state.ended)
+        return bool(task.describe().result == "good")
 
     def both_have_run() -> bool:
         deploy()

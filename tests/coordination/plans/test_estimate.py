@@ -49,7 +49,7 @@ def test_a_forecast_uses_estimates_until_there_is_history(client: Client) -> Non
     first = client.flows.run(flow)
     assert client.flows.progress(first.id).left_s == 36_600
 
-    end(client, first.get().node("build").id, "succeeded")
+    end(client, first.describe().node("build").id, "succeeded")
     timings = client.flows.progress(client.flows.run(flow).id).forecast.timings
 
     assert timings["build"].duration_ms < timings["test"].duration_ms == 600_000

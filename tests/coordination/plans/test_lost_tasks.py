@@ -149,7 +149,7 @@ def test_an_item_waits_for_the_task_before_it_whatever_an_edit_says(fleet: PlanF
     handle = fleet.client.plans.run("p")
 
     with InProcessWorker(fleet.client, agent):
-        wait_until(lambda: handle.get().progress)
+        wait_until(lambda: handle.describe().progress)
         for _ in range(500):
             with plan._replica.acting_as(f"task:{task.id}"):  # an agent's edit would be rejected
                 plan["first"].update(status="running")

@@ -203,7 +203,7 @@ def test_items_are_cancelled_and_retried_with_their_orchestrator(client: Client)
 
     handle.cancel()
     expect(client, a="cancelled", b="todo")
-    wait_until(lambda: handle.get().state == client.tasks.get(driver).state == "cancelled")
+    wait_until(lambda: handle.describe().state == client.tasks.get(driver).state == "cancelled")
     client.tasks.signal("go", ttl=600)
     client.tasks.retry(handle.id)
 
@@ -243,7 +243,7 @@ def test_why_leads_to_the_items_and_to_one_command_that_goes_on(client: Client) 
     handle = client.tasks.enqueue("lead")
     wait_until(lambda: "way: slow" in client.tasks.why(handle.id))
     client.tasks.signal("go", ttl=600)
-    wait_until(lambda: handle.get().state == "failed")
+    wait_until(lambda: handle.describe().state == "failed")
     broken.clear()
 
     _, command = client.tasks.why(handle.id).split("`coordq retry ")
@@ -296,7 +296,7 @@ def test_an_item_that_ends_its_cancel_after_the_retry_goes_on(client: Client) ->
         lambda: client.tasks.claim(me="ada", queues=["outside"], allow_declared=["work"], lease=600)
     )
     handle.cancel()
-    wait_until(lambda: handle.get().state.ended and client.tasks.get(held.id).cancel_requested)
+    wait_until(lambda: handle.describe().state.ended and client.tasks.get(held.id).cancel_requested)
     edit(client, b=item("b"))
     client.tasks.retry(handle.id)
     wait_until(lambda: worked == ["b"], within=WITHOUT_POLLING_S)
@@ -316,7 +316,7 @@ def test_again_waits_for_room_in_a_queue(client: Client) -> None:
     client.tasks.enqueue("filler", queue="small")
 
     handle = client.plans.run("release", again=True, max_attempts=1)
-    wait_until(lambda: worked == ["b"] and handle.get().state == "scheduled")
+    wait_until(lambda: worked == ["b"] and handle.describe().state == "scheduled")
 
     with InProcessWorker(client, agent, queues=["small"]):
         assert set(handle.result(WITHOUT_POLLING_S)) == {"a", "b"}
@@ -363,7 +363,7 @@ def test_an_empty_a_missing_and_a_deleted_plan(client: Client) -> None:
     assert client.plans.run("release").result(WITHOUT_POLLING_S) == {}
     edit(client, by_hand={})
     handle = client.plans.run("release")
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
     client.plans.delete("release")
 

@@ -61,7 +61,7 @@ def test_the_task_has_what_the_item_says(plan: Plan) -> None:
     plan.add("a", task="build", args={"n": 1}, role="coder", capabilities=["rust"], estimate="2m")
     plan["a"].update(priority="high", options={"queue": "ci", "timeout": "5s", "max_attempts": 2})
 
-    task = plan.start("a", max_attempts=3).get()
+    task = plan.start("a", max_attempts=3).describe()
 
     assert isinstance(task, coordq.Task)
     assert (task.spec.route, task.args, task.priority) == ("build@coder+rust", {"n": 1}, "high")

@@ -86,7 +86,7 @@ def test_a_task_function_brings_its_options_and_type_hints(group: JudgeGroup) ->
     once = shout.options(unique="hi", priority="high", delay=3600)
     first, second = (group.client.verdicts.enqueue(once, {"text": Path("hi")}) for _ in range(2))
 
-    task = first.get()
+    task = first.describe()
     assert (second.id, task.args, task.spec.priority) == (first.id, HI, "high")
     assert not task.spec.timeout_ms
     with pytest.raises(errors.InvalidArguments, match="txet"):
@@ -198,7 +198,7 @@ def test_judges_that_cannot_agree_say_so(
 
     with pytest.raises(errors.TaskFailed, match=f"NoAgreement.*cannot agree.*j. {words}"):
         handle.result(90)
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
 
 
 def test_without_any_answer_the_error_says_where_to_look(group: JudgeGroup) -> None:

@@ -91,7 +91,7 @@ def test_a_shutdown_gives_a_surplus_worker_its_deadline(
     spawner.order(do="scale", sizes={"web": 0})
 
     assert spawner.stop() == 0
-    assert endless.get().state == "ready"
+    assert endless.describe().state == "ready"
 
 
 @pytest.mark.long

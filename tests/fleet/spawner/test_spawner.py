@@ -86,7 +86,7 @@ def test_killed_worker_is_replaced_and_its_tasks_run_again(
 
     assert handle.result(timeout=60) == 1, "a crash costs no attempt"
     if killed == "tree":
-        assert handle.get().crashes == 1, "a crash was counted"
+        assert handle.describe().crashes == 1, "a crash was counted"
     assert not alive(started(gate)[0][0]), "no process of the old worker is left"
     wait_until(lambda: events(client, "process-exited"))
     ((_, subject, detail),) = events(client, "process-exited")
@@ -130,7 +130,7 @@ def test_workers_finish_their_tasks_when_the_spawner_is_killed(
 
     assert handle.result(timeout=60) == "done"
     wait_until(lambda: not alive(spawner.workers()[0]), what="the worker's end")
-    assert (handle.get().attempt, later.get().state) == (1, "ready")
+    assert (handle.describe().attempt, later.describe().state) == (1, "ready")
 
 
 def _states(client: Client) -> list[str]:
@@ -152,7 +152,11 @@ def test_second_sigterm_releases_running_tasks(
     spawner.signal(signal.SIGTERM)
 
     assert spawner.wait() == 0
-    assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
+    assert (handle.describe().state, handle.describe().attempt, handle.describe().crashes) == (
+        "ready",
+        0,
+        0,
+    )
 
 
 def test_sigquit_ends_everything_at_once(
@@ -166,7 +170,7 @@ def test_sigquit_ends_everything_at_once(
     spawner.signal(signal.SIGQUIT)
 
     assert spawner.wait() == 1
-    assert (handle.get().state, handle.get().crashes) == ("ready", 0)
+    assert (handle.describe().state, handle.describe().crashes) == ("ready", 0)
     assert not alive(started(gate)[0][0])
     assert client.workers.list() == []
 
@@ -183,8 +187,8 @@ def test_worker_that_does_not_end_is_killed(
 
     assert spawner.order(do="drain", group="web")[0] == "drained: web"
     assert not alive(spawner.workers()[0])
-    wait_until(lambda: handle.get().state == "ready", what="the released task")
-    assert handle.get().crashes == 0
+    wait_until(lambda: handle.describe().state == "ready", what="the released task")
+    assert handle.describe().crashes == 0
     assert spawner.stop() == 0
 
 

@@ -290,7 +290,7 @@ def test_operator_makes_the_fleet_read_only_and_writable_again(
     waiting = client.tasks.enqueue("echo", {"text": "later"}, force=True)
     gate.touch()
     assert running.result(timeout=60) == 1
-    assert waiting.get().state.value == "ready"
+    assert waiting.describe().state.value == "ready"
     assert client.fleet.set_read_only(on=False, by="ada")
 
     assert waiting.result(timeout=60) == "later"

@@ -102,15 +102,15 @@ class Tasks:
         return request.proposal
 
     def held_message(self, handle: Any) -> str:
-        wait_until(lambda: handle.get().held, within=200, what="the task to be held")
-        return str(handle.get().error["message"])
+        wait_until(lambda: handle.describe().held, within=200, what="the task to be held")
+        return str(handle.describe().error["message"])
 
     def log(self, handle: Any) -> str:
         return "\n".join(self.client.tasks.logs(handle.id))
 
     def stored(self, handle: Any) -> str:
         journal = self.client.tasks.journal(handle.id, show_secrets=True)
-        return f"{journal.to_json()} {handle.get().error} {self.log(handle)}"
+        return f"{journal.to_json()} {handle.describe().error} {self.log(handle)}"
 
     def spent(self, handle: Any) -> float:
         return sum(step.cost for step in self.client.tasks.steps(handle.id))

@@ -117,7 +117,7 @@ class Clerk:
         """Waits for a condition, but fails at once if the task ends, is retried or is held."""
 
         def is_met() -> bool:
-            task = handle.get()
+            task = handle.describe()
             if condition():
                 return True
             assert not task.state.ended, f"the task has ended before {what}: {task}"
@@ -128,7 +128,7 @@ class Clerk:
         wait_until(is_met, within=120, what=what)
 
     def result(self, handle: Any) -> Any:
-        self.wait_for(handle, lambda: handle.get().state.ended, "its end")
+        self.wait_for(handle, lambda: handle.describe().state.ended, "its end")
         return handle.result()
 
     def warnings(self, handle: Any) -> list[str]:

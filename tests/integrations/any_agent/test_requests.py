@@ -206,7 +206,7 @@ def test_a_thread_that_outlives_its_block_stops_at_its_next_request(tasks: Tasks
     wait_until(lambda: effects)
     tasks.client.tasks.cancel(handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled")
+    wait_until(lambda: handle.describe().state == "cancelled")
     assert (effects, len(tasks.provider.calls)) == (["slow"], 1)
 
 
@@ -321,7 +321,7 @@ def test_a_long_retry_after_frees_the_worker(tasks: Tasks) -> None:
 
     handle = tasks.start(run)
 
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
 
 @pytest.mark.parametrize(("status", "requests"), [(401, 1), (503, 3)])
@@ -431,9 +431,13 @@ def test_a_waiting_request_lends_its_slot_and_stops_the_timeout(
         other = client.tasks.enqueue("other", {}, delay=11)
 
         assert other.result(60) == "done"
-        assert (handle.get().state, handle.get().attempt, effects) == ("running", 1, ["look_up 1"])
+        assert (handle.describe().state, handle.describe().attempt, effects) == (
+            "running",
+            1,
+            ["look_up 1"],
+        )
         client.tasks.cancel(handle.id)
-        wait_until(lambda: handle.get().state == "cancelled")
+        wait_until(lambda: handle.describe().state == "cancelled")
 
 
 def test_a_request_continues_after_its_wait_for_a_limit(tasks: Tasks) -> None:
@@ -472,7 +476,7 @@ def test_a_cancel_ends_a_request(tasks: Tasks, place: str) -> None:
 
     tasks.client.tasks.cancel(handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled")
+    wait_until(lambda: handle.describe().state == "cancelled")
     assert len(tasks.provider.calls) + len(tasks.provider.refused) == 1
 
 
@@ -560,7 +564,7 @@ def test_a_durable_tool_cleans_up_after_a_cancel(tasks: Tasks) -> None:
     wait_until(lambda: tasks.provider.calls)
     tasks.client.tasks.cancel(handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled")
+    wait_until(lambda: handle.describe().state == "cancelled")
     assert effects == ["mail 1"]
 
 

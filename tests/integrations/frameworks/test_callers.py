@@ -162,7 +162,7 @@ def test_an_agent_in_a_sync_task_is_durable(clerk: Clerk, way: Any) -> None:
     assert all(word in answer for word in ("found 1", "refunded 2", "found 3", "confirmed"))
     assert "".join(item.chunk for item in handle.stream() if item.kind == "chunk") == answer
     assert sorted(clerk.effects) == ["refund 2", "search 1", "search 3"]
-    assert (len(clerk.provider.calls), handle.get().attempt) == (3, 1)
+    assert (len(clerk.provider.calls), handle.describe().attempt) == (3, 1)
 
 
 def test_an_agent_in_a_thread_of_an_async_task_is_durable(clerk: Clerk) -> None:
@@ -193,7 +193,7 @@ def test_a_cancel_ends_run_sync_inside_a_tool(clerk: Clerk) -> None:
 
     clerk.client.tasks.cancel(handle.id)
 
-    wait_until(lambda: ended and handle.get().state == "cancelled")
+    wait_until(lambda: ended and handle.describe().state == "cancelled")
     assert (clerk.effects, len(clerk.provider.calls)) == (["hang", "clean up"], 1)
 
 
@@ -325,7 +325,7 @@ def test_parallel_runs_with_changing_inputs_are_held(
 
     handle = clerk.start("on_loop", handler)
 
-    wait_until(lambda: "held" in format_state(handle.get()))
+    wait_until(lambda: "held" in format_state(handle.describe()))
     assert len(clerk.provider.calls) == 4
 
 

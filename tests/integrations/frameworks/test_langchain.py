@@ -144,8 +144,8 @@ def new_agent(*numbers: int, uses: Any = pay, before: Any = None, **options: Any
 
 
 def next_request(client: Client, handle: Any) -> Any:
-    wait_until(lambda: client.tasks.approvals(handle.id) or handle.get().state.ended)
-    assert not handle.get().state.ended, handle.get().error
+    wait_until(lambda: client.tasks.approvals(handle.id) or handle.describe().state.ended)
+    assert not handle.describe().state.ended, handle.describe().error
     return client.tasks.approvals(handle.id)[0]
 
 
@@ -900,7 +900,7 @@ def test_what_a_replay_would_get_wrong_is_refused_by_name(start: Start, words: s
 
     with pytest.raises(TaskFailed, match=words):
         handle.result(60)
-    assert handle.get().error["reason"] in {"no-durable-context", "ambiguous-key"}
+    assert handle.describe().error["reason"] in {"no-durable-context", "ambiguous-key"}
 
 
 async def test_an_agent_also_runs_outside_tasks_and_with_a_fake_context() -> None:
@@ -925,7 +925,7 @@ def test_the_model_is_told_if_an_approved_call_no_longer_fits(start: Start, clie
 
     review = middleware.HumanInTheLoopMiddleware[Any, Any, Any]({"pay": True})
     handle = start(new_agent(1, before=review))
-    wait_until(lambda: handle.get().state == "suspended")
+    wait_until(lambda: handle.describe().state == "suspended")
     deployed[:] = [new_agent(1, uses=with_currency, before=review)]
     client.tasks.approve(handle.id)
 

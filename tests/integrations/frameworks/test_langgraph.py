@@ -87,7 +87,7 @@ class Scene:
 
     def finish(self) -> Any:
         """Approves each request with its own proposal, and returns the replay's result."""
-        while not self.handle.get().state.ended:
+        while not self.handle.describe().state.ended:
             for request in wait_until(self._requests_or_end) or ():
                 if request:
                     self.client.tasks.approve(
@@ -97,7 +97,7 @@ class Scene:
         return self.states[-1]
 
     def _requests_or_end(self) -> list[Any]:
-        has_ended = self.handle.get().state.ended
+        has_ended = self.handle.describe().state.ended
         return [None] if has_ended else self.client.tasks.approvals(self.handle.id)[:1]
 
     def chunks(self) -> list[Any]:

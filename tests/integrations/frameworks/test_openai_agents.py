@@ -648,7 +648,7 @@ def test_what_cannot_be_replayed_ends_the_task_at_once(client: Client, message: 
     with pytest.raises(TaskFailed, match=message):
         handle.result(60)
 
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
 
 
 @pytest.mark.parametrize(
@@ -677,11 +677,11 @@ def test_a_deploy_that_removes_a_called_tool_holds_the_task(client: Client, remo
         return await answer(clerk, [SEARCH], [REFUND])
 
     handle = start(client, handler)
-    wait_until(lambda: handle.get().state == "suspended")
+    wait_until(lambda: handle.describe().state == "suspended")
     tool = tools.pop(removed)
     approve(client, handle)
-    wait_until(lambda: format_state(handle.get()) in {"held", "failed"})
-    assert handle.get().held
+    wait_until(lambda: format_state(handle.describe()) in {"held", "failed"})
+    assert handle.describe().held
 
     tools[removed] = tool
     with InProcessWorker(client, tasks):
@@ -741,11 +741,11 @@ def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(
         return await answer(clerk, [REFUND])
 
     handle = start(client, handler)
-    wait_until(lambda: handle.get().state == "suspended")
+    wait_until(lambda: handle.describe().state == "suspended")
     deploy({"required": with_required, "text": with_text, "model": with_model}[change])
     approve(client, handle)
-    wait_until(lambda: format_state(handle.get()) in {"held", "succeeded"})
-    assert handle.get().held
+    wait_until(lambda: format_state(handle.describe()) in {"held", "succeeded"})
+    assert handle.describe().held
 
     deploy(WithOptional())
     with InProcessWorker(client, tasks):
@@ -777,11 +777,13 @@ def test_a_run_that_ends_in_a_tool_logs_no_fatal_exception(
 
     tool = without_step(pay) if cause == "wait" else pay
     handle = start(client, lambda: answer(new_agent(tool), [("pay", {})]))
-    wait_until(lambda: handle.get().state == ("scheduled" if cause == "retry" else "suspended"))
+    wait_until(
+        lambda: handle.describe().state == ("scheduled" if cause == "retry" else "suspended")
+    )
     if cause == "hold":
         pay.needs_approval = False
         client.tasks.reject(handle.id)
-        wait_until(lambda: handle.get().held)
+        wait_until(lambda: handle.describe().held)
 
     assert "fatal exception" not in caplog.text
 
@@ -789,7 +791,7 @@ def test_a_run_that_ends_in_a_tool_logs_no_fatal_exception(
 def test_a_tool_that_the_model_has_made_up_is_no_deploy(client: Client) -> None:
     """Not in the replay after a retry either."""
     handle = start(client, lambda: answer(new_agent(), [SEARCH], [("unknown", {})]))
-    wait_until(lambda: handle.get().state == "failed")
+    wait_until(lambda: handle.describe().state == "failed")
     client.tasks.retry(handle.id)
 
     with pytest.raises(TaskFailed, match="unknown"):

@@ -318,7 +318,7 @@ def test_a_cancel_ends_the_agent_inside_a_tool(runs: AgentRuns) -> None:
 
     runs.client.tasks.cancel(handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled")
+    wait_until(lambda: handle.describe().state == "cancelled")
     assert len(runs.provider.calls) == 1
 
 
@@ -330,7 +330,7 @@ def test_a_chat_answers_the_messages_that_came_while_its_agent_was_parked(runs: 
     runs.client.limits.set("model", concurrency=1)
     runs.client.limits.pause("model", 3600)
     handle = runs.client.tasks.signal_with_start(chat, "message", "One.")
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
     for message in ("Two.", script([refund(3)]), ""):
         runs.client.tasks.signal_with_start(chat, "message", message)
@@ -384,12 +384,14 @@ def test_agents_with_a_limit_stay_under_the_quota_of_their_provider(runs: AgentR
     runs.client.limits.set("model", quota="1000/365days")
     with LocalProvider(quota=1000, period_s=365 * 86400) as runs.provider:
         handles = [runs.start([search(n)], limit="model") for n in range(6)]
-        wait_until(lambda: all(one.get().state in {"scheduled", "succeeded"} for one in handles))
+        wait_until(
+            lambda: all(one.describe().state in {"scheduled", "succeeded"} for one in handles)
+        )
         assert runs.provider.calls
         assert not runs.provider.refused
 
         unlimited = runs.start(*[[search(n)] for n in range(6)])
-        wait_until(lambda: runs.provider.refused and unlimited.get().state != "running")
+        wait_until(lambda: runs.provider.refused and unlimited.describe().state != "running")
 
 
 @pytest.mark.usefixtures("worker")
@@ -398,10 +400,10 @@ def test_a_429_holds_back_the_other_agents_of_its_limit(runs: AgentRuns) -> None
     runs.client.limits.set("model", concurrency=5)
     runs.provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "3600"})]
     first = runs.start(limit="model")
-    wait_until(lambda: first.get().state == "scheduled")
+    wait_until(lambda: first.describe().state == "scheduled")
 
     second = runs.start([search(1)], limit="model", max_attempts=1)
-    wait_until(lambda: second.get().state not in {"ready", "running"})
+    wait_until(lambda: second.describe().state not in {"ready", "running"})
 
     assert not runs.provider.calls
     runs.client.limits.resume("model")

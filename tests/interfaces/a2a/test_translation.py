@@ -53,7 +53,7 @@ def test_each_error_has_its_kind_in_the_protocol() -> None:
 
 def test_the_status_says_what_a_task_does_or_needs(client: Client) -> None:
     """A caller can answer only a wait for input, so that counts before an approval."""
-    new = client.tasks.enqueue("a").get()
+    new = client.tasks.enqueue("a").describe()
     progress = {"done": 1, "message": "reading"}
     running = replace(new, state=TaskState.RUNNING, version=2, progress=progress)
     crash = {"type": "OSError", "message": "secret"}
@@ -88,7 +88,7 @@ def test_the_status_says_what_a_task_does_or_needs(client: Client) -> None:
 
 def test_output_that_a_retry_withdraws_is_replaced(client: Client) -> None:
     """A2A cannot withdraw parts, so the caller gets all others again, as far as Redis has them."""
-    artifact = _OutputArtifact(client.tasks.enqueue("a").get())
+    artifact = _OutputArtifact(client.tasks.enqueue("a").describe())
 
     def apply(kind: Any, step: str = "", index: int = 0, chunk: str = "") -> Any:
         event = artifact.apply(OutputItem(kind, "", "", step, index, chunk))

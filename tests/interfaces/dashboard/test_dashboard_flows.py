@@ -49,10 +49,10 @@ def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> N
     expect(tab.dialog).to_contain_text("It has 1 of them now.")
     tab.button("Cancel the flow").click()
     expect(tab.link("second: cancelled")).to_be_visible()
-    assert handle.get().state == "cancelled"
+    assert handle.describe().state == "cancelled"
 
     tab.follow(tab.link("first: succeeded"))
-    assert tab.page.url.endswith(f"/tasks/show?id={handle.get().node('first').id}")
+    assert tab.page.url.endswith(f"/tasks/show?id={handle.describe().node('first').id}")
 
 
 @pytest.mark.parametrize("files", [60, pytest.param(2480, marks=pytest.mark.long)])
@@ -77,7 +77,7 @@ def test_a_stuck_flow_is_stuck_on_every_page(client: Client, dashboard: Dashboar
     """The overview must not call it running."""
     flow = Flow("import")
     flow.task("load")
-    view = client.flows.run(flow).get()
+    view = client.flows.run(flow).describe()
     assert client.engine.run(mark_stuck(view.id, view.progressed_ms, Blocker("a", "no worker")))
 
     for path in ("/", "/flows", f"/flows/show?id={view.id}"):

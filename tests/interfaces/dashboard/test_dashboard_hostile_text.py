@@ -84,7 +84,7 @@ def test_text_from_a_handler(client: Client, tab: Tab, kind: str) -> None:
     longest = client.tasks.enqueue(name, queue=name, **options)
     with InProcessWorker(client, agent, drain_timeout=0):
         wanted = ["succeeded", "failed", "suspended"]
-        wait_until(lambda: [one.get().state for one in handles] == wanted, what="the tasks")
+        wait_until(lambda: [one.describe().state for one in handles] == wanted, what="the tasks")
 
     for handle in handles:
         tab.open(f"/tasks/show?id={handle.id}")

@@ -93,7 +93,7 @@ def serving(folder: Path, *words: str, **variables: str) -> Iterator[httpx.Clien
 
 def check_page(browser: httpx.Client, client: Client, path: str, shown: str) -> None:
     """Checks a page, its updates and its files. shown: what the browser knows `path` as."""
-    task = client.tasks.enqueue("resize", queue=f"q{new_id()}").get()
+    task = client.tasks.enqueue("resize", queue=f"q{new_id()}").describe()
 
     page = browser.get(f"{path}/tasks", params={"queue": task.queue})
     update = wait_until(lambda: browser.get(page.url, headers=UPDATE).text, what="the content")
@@ -111,7 +111,7 @@ def check_page(browser: httpx.Client, client: Client, path: str, shown: str) -> 
 
 def can_pause(browser: httpx.Client, client: Client, path: str, headers: dict[str, str]) -> bool:
     """Whether the button of a new queue pauses it."""
-    queue = client.tasks.enqueue("resize", queue=f"q{new_id()}").get().queue
+    queue = client.tasks.enqueue("resize", queue=f"q{new_id()}").describe().queue
     form = {"action": "pause-queue", "queue": queue}
     answer = browser.post(f"{path}/actions", data=form, headers=headers)
     is_paused = client.queues.get(queue).paused

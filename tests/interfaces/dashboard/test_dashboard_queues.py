@@ -33,7 +33,7 @@ def test_a_queue_is_paused_resumed_and_purged(client: Client, tab: Tab) -> None:
     tab.button("Purge mail").click()
     tab.button("Purge the queue").click()
     expect(tab.toast).to_contain_text("Cancelled 3 tasks.")
-    assert (client.queues.get("mail").backlog, other.get().state) == (0, "ready")
+    assert (client.queues.get("mail").backlog, other.describe().state) == (0, "ready")
 
 
 def test_queues_are_filtered_sorted_and_paged(client: Client, tab: Tab) -> None:

@@ -69,8 +69,8 @@ def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> 
     tab.button("Cancel 60 tasks").click()
 
     expect(tab.toast).to_contain_text("Cancelled 60 tasks.")
-    assert {handle.get().state for handle in counted} == {"cancelled"}
-    assert other.get().state == late.get().state == "ready"
+    assert {handle.describe().state for handle in counted} == {"cancelled"}
+    assert other.describe().state == late.describe().state == "ready"
 
 
 def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
@@ -136,7 +136,7 @@ def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> No
     tab.button("Cancel the task").click()
 
     expect(tab.content).to_contain_text("Its worker was asked to stop it.")
-    assert handle.get().cancel_requested
+    assert handle.describe().cancel_requested
     tab.button("End now").click()
     tab.button("Cancel without clean-up").click()
     expect(state).to_have_text("cancelled")

@@ -100,7 +100,7 @@ async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client,
         assert [one["token"] for one in again["unfinished"]] == [claim["token"]]
         await call("task_finish", token=claim["token"], result=1)
         assert "unfinished" not in await call("task_claim")
-    assert (task.result(), task.get().attempt) == (1, 1)
+    assert (task.result(), task.describe().attempt) == (1, 1)
 
 
 async def test_a_restarted_client_takes_over_its_claims(client: Client, url: str) -> None:
@@ -109,9 +109,9 @@ async def test_a_restarted_client_takes_over_its_claims(client: Client, url: str
     assert client.tasks.claim(me="ada", lease=3600)
     async with over_stdio(url) as call:
         assert len((await call("agent_register", agent="ada"))["unfinished"]) == 1
-        assert task.get().state == "running"
+        assert task.describe().state == "running"
 
-    assert task.get().state == "ready"
+    assert task.describe().state == "ready"
 
 
 async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
@@ -199,7 +199,7 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         proxy.resume()
 
         assert "held back" in str(await call(tool, wait=20))
-        assert (task.get().attempt, task.get().crashes) == (int(tool == "task_claim"), 0)
+        assert (task.describe().attempt, task.describe().crashes) == (int(tool == "task_claim"), 0)
 
 
 async def test_messages_are_acknowledged_only_after_they_were_returned(

@@ -97,7 +97,7 @@ async def test_progress_renews_the_lease_and_silence_loses_the_task(
 
         client.tasks.claimed(second["token"]).beat(100)
         await call("task_progress", token=second["token"])
-        assert (task.get().lease_left_ms or 0) > 100_000
+        assert (task.describe().lease_left_ms or 0) > 100_000
         failed = await call("task_fail", token=second["token"], error="no access", retry=False)
         assert failed == {"state": "failed"}
         assert "no access" in (await call("task_result", id=task.id))["error"]

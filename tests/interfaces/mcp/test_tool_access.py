@@ -201,7 +201,7 @@ async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: 
         await call.error("task_progress", token=cancelled["token"])
         assert list(session.claims) == [adopted["token"], held["token"]]
 
-    assert [task.get().state for task in tasks] == ["ready", "succeeded", "cancelled", "ready"]
+    assert [task.describe().state for task in tasks] == ["ready", "succeeded", "cancelled", "ready"]
     assert client.agents.get("coder").state == "offline"
 
 

@@ -156,7 +156,7 @@ async def test_a_refused_token_leaves_the_lease_of_its_owner_alone(
     async with tools(url, "bob") as bob:
         refusal = await bob.error("task_progress", token=f"{claim.id}.{claim.fence}.100")
     assert refusal.startswith("permission-denied")
-    assert (task.get().lease_left_ms or 0) > 1_000_000
+    assert (task.describe().lease_left_ms or 0) > 1_000_000
 
 
 async def test_a_cancelled_task_stops_its_agent(url: str) -> None:

@@ -161,7 +161,7 @@ async def test_a_cancel_says_why_or_who_asked_for_it(url: str) -> None:
         for reason, message in [("", "cancelled by admin"), ("too late", "too late")]:
             handle = await client.tasks.enqueue("scan")
             await CallerPolicy(client, ADMIN).cancel(handle.id, reason)
-            assert ((await handle.get()).error or {})["message"] == message
+            assert ((await handle.describe()).error or {})["message"] == message
 
 
 async def test_only_unrestricted_writers_signal_all_tasks(url: str) -> None:
@@ -189,7 +189,7 @@ async def test_what_a_tenant_starts_belongs_to_it(url: str) -> None:
     """Otherwise it could not read its own results, and would avoid its tenant's limits."""
     async with connect_async(url) as client:
         policy = CallerPolicy(client, ACME)
-        task = await (await policy.enqueue("scan", {})).get()
+        task = await (await policy.enqueue("scan", {})).describe()
 
         assert task.spec.tenant == "acme"
         readers = await who_may(client, lambda other: get_task_or_flow(other, task.id))
@@ -276,7 +276,7 @@ async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it
         (None, "secret", "failed", "task-failed", False),
     ]
     async with connect_async(url) as client:
-        task = await (await client.tasks.enqueue("scan")).get()
+        task = await (await client.tasks.enqueue("scan")).describe()
 
     assert public_task_error(task) is None
     for reason, message, state, code, is_shown in cases:

@@ -126,7 +126,7 @@ class Entrances:
     def spawn_in_flow(self, name: str) -> None:
         flow = Flow("f")
         flow.task(spawn, {"name": name})
-        parent = self._client.flows.run(flow).get().nodes[0]
+        parent = self._client.flows.run(flow).describe().nodes[0]
         self._client.tasks.result(parent.id, timeout=60)
 
     def flow(self, name: str) -> None:
@@ -221,7 +221,7 @@ def test_every_way_in_stores_the_same_task(
     """Where a unique key cannot be held, the call is refused with the option's name."""
     client, entrances = fleet
     release_unique_keys(client)
-    expected = FUNCTIONS[name].enqueue(client, 7).get()
+    expected = FUNCTIONS[name].enqueue(client, 7).describe()
     assert expected.spec.limits == ("smtp", "domain:example.org", "user:7")
     release_unique_keys(client)
     earlier = {task.id for task in client.tasks.list(name=name, limit=1000)}

@@ -203,7 +203,7 @@ def test_a_caller_replaces_only_its_own_arguments(fleet: GuardedFleet) -> None:
         for text in ("first", "second")
     }
 
-    assert other.get().args == HI
+    assert other.describe().args == HI
     (answer,) = answers
     assert fleet.client.tasks.get(json.loads(answer)["id"]).args == {"text": "second"}
 

@@ -36,5 +36,5 @@ async def test_the_servers_result_ttl_gives_way_to_a_later_declaration(
         handle = await policy.enqueue("report", {}, given)
         run_burst(client, agent)
 
-        task = await handle.get()
+        task = await handle.describe()
     assert (task.state, task.spec.result_ttl) == ("succeeded", expected)

@@ -121,7 +121,7 @@ def spawn(*, waits: bool = False, in_flow: bool = False) -> Prepare:
                 return str(shop.client.tasks.run("spawner", call.args, tenant=tenant))
             flow = Flow("parent")
             flow.task("spawner", call.args, tenant=tenant)
-            parent = shop.client.flows.run(flow).get().node("spawner")
+            parent = shop.client.flows.run(flow).describe().node("spawner")
             return str(shop.client.tasks.result(parent.id))
 
         return send
@@ -157,7 +157,7 @@ def flow_of(call: Call, *, through_empty_map: bool = False) -> Flow:
 def run_flow(shop: Shop, call: Call, *, through_empty_map: bool = False) -> Callable[[], str]:
     """As a node of a new flow."""
     flow = flow_of(call, through_empty_map=through_empty_map)
-    return lambda: shop.client.flows.run(flow, on_full="reject").get().node("call").id
+    return lambda: shop.client.flows.run(flow, on_full="reject").describe().node("call").id
 
 
 def run_included_flow(shop: Shop, call: Call) -> Callable[[], str]:
@@ -165,7 +165,7 @@ def run_included_flow(shop: Shop, call: Call) -> Callable[[], str]:
     options = dict(call.options)
     outer = Flow("outer", tenant=options.pop("tenant", None))
     outer.include(flow_of(replace(call, options=options)))
-    return lambda: shop.client.flows.run(outer, on_full="reject").get().node("shop.call").id
+    return lambda: shop.client.flows.run(outer, on_full="reject").describe().node("shop.call").id
 
 
 def add_to_flow(shop: Shop, call: Call) -> Callable[[], str]:
@@ -274,7 +274,7 @@ def retry_flow(shop: Shop, call: Call) -> Callable[[], str]:
 
     def send() -> str:
         handle.retry()
-        return handle.get().node("call").id
+        return handle.describe().node("call").id
 
     return send
 

@@ -81,7 +81,7 @@ def test_a_task_that_enqueues_its_own_key_fails(client: Client, way: str) -> Non
     handle = poll.enqueue(client)
     run_burst(client, agent)
 
-    task = handle.get()
+    task = handle.describe()
     assert (task.state, task.reason, task.attempt) == ("failed", "own-unique-key", 1)
     assert client.tasks.children(task.id) == {}
 
@@ -100,7 +100,7 @@ def test_a_task_may_choose_to_get_its_own_handle(client: Client) -> None:
     handle = save.enqueue(client)
     run_burst(client, agent)
 
-    assert handle.get().result == [handle.id, handle.id]
+    assert handle.describe().result == [handle.id, handle.id]
 
 
 def test_a_spawn_does_not_get_a_cancelled_holder_as_its_child(sharded_url: str) -> None:
@@ -122,10 +122,10 @@ def test_a_spawn_does_not_get_a_cancelled_holder_as_its_child(sharded_url: str) 
         parents = [parent.options(id=coordq.new_id(near)).enqueue(client, key) for key in keys]
         run_burst(client, agent)
         for handle, holder in zip(parents, holders, strict=True):
-            assert "was cancelled" in str(handle.get().error)
+            assert "was cancelled" in str(handle.describe().error)
             holder.cancel(force=True)
             client.tasks.retry(handle.id)
         run_burst(client, agent)
 
-        assert [handle.get().state for handle in parents] == ["succeeded"] * 4
+        assert [handle.describe().state for handle in parents] == ["succeeded"] * 4
         assert len(client.tasks.list(name="job", state="ready")) == 4

@@ -253,7 +253,7 @@ def test_a_flow_needs_room_for_all_its_first_nodes(client: Client) -> None:
         with pytest.raises(QueueFull, match=r"need 3 places .* 3 of 5 tasks are waiting"):
             client.flows.run(wide_flow(first_nodes), on_full="reject")
 
-    client.tasks.cancel(first.get().nodes[0].id)
+    client.tasks.cancel(first.describe().nodes[0].id)
     assert client.flows.run(wide_flow(9), on_full="reject").id
 
 

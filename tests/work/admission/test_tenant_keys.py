@@ -52,7 +52,7 @@ def in_flow(client: Client) -> str:
     """The tenant is a default of the flow."""
     flow = Flow("chat", tenant="acme")
     flow.task(answer, {"chat_id": "7"})
-    return client.flows.run(flow).get().node("answer").id
+    return client.flows.run(flow).describe().node("answer").id
 
 
 def before_its_declaration(client: Client) -> str:
@@ -89,7 +89,7 @@ def test_a_map_over_a_result_in_an_included_flow_has_the_tenant(client: Client) 
 
     run_burst(client, agent, chats)
 
-    (node,) = (node for node in handle.get().nodes if node.name == "answer")
+    (node,) = (node for node in handle.describe().nodes if node.name == "answer")
     task = client.tasks.get(node.id)
     assert (task.spec.limits, task.result) == (("chat:acme:7",), "acme")
 
@@ -172,7 +172,7 @@ def test_a_handler_may_not_block_on_work_that_needs_its_tenants_permit(
     handle = parent.options(tenant="acme").enqueue(client)
     run_burst(client, agent, parents)
 
-    task = handle.get()
+    task = handle.describe()
     assert task.attempt == 1
     assert (task.error and task.error["code"]) == ("blocking-wait" if is_refused else None)
     if is_refused and wait is run_task:
@@ -222,14 +222,14 @@ def test_a_hook_may_choose_the_tenant(client: Client) -> None:
     def load(user: int) -> None:
         del user
 
-    limits = [load.enqueue(client, 42).get().spec.limits for _ in range(2)]
+    limits = [load.enqueue(client, 42).describe().spec.limits for _ in range(2)]
 
     assert limits == [("user:42:globex",), ("user:42:acme",)]
 
 
 def test_tasks_without_a_tenant_share_a_key_of_their_own(client: Client) -> None:
     """So the same code works in an application that has no tenants yet."""
-    assert answer.enqueue(client, "7").get().spec.limits == ("chat:-:7",)
+    assert answer.enqueue(client, "7").describe().spec.limits == ("chat:-:7",)
     assert answer(FakeContext(), "7") is None
     assert answer(FakeContext(tenant="acme"), "7") == "acme"
 
@@ -246,7 +246,7 @@ def test_a_parameter_called_tenant_fills_the_key(client: Client) -> None:
     def report(tenant: str) -> None:
         del tenant
 
-    assert export.enqueue(client, "acme").get().spec.limits == ("api:acme",)
+    assert export.enqueue(client, "acme").describe().spec.limits == ("api:acme",)
     with pytest.raises(InvalidArguments, match="differs from the task's tenant 'globex'"):
         export.options(tenant="globex").enqueue(client, "acme")
     by_operations = report.options(tenant="operations")
@@ -264,9 +264,9 @@ def test_a_parameter_called_tenant_fills_the_key(client: Client) -> None:
 )
 def test_no_key_can_pose_as_that_of_a_tenant(client: Client, other: dict[str, Any]) -> None:
     """Keys are made from arguments, which a caller may choose."""
-    own = client.tasks.enqueue("job", unique="user", tenant="acme").get()
+    own = client.tasks.enqueue("job", unique="user", tenant="acme").describe()
 
-    assert client.tasks.enqueue("job", **other).get().spec.unique != own.spec.unique
+    assert client.tasks.enqueue("job", **other).describe().spec.unique != own.spec.unique
 
 
 def test_a_task_of_a_foreign_client_is_not_given_to_another_tenant(
@@ -274,7 +274,7 @@ def test_a_task_of_a_foreign_client_is_not_given_to_another_tenant(
 ) -> None:
     """A client in another language may leave the tenant out of the digest."""
     old = client.tasks.enqueue("job", unique="user", tenant="acme")
-    probe = client.tasks.enqueue("job", unique="user", queue="probe").get()
+    probe = client.tasks.enqueue("job", unique="user", queue="probe").describe()
     fail(client, claim_task(client, queue="probe"))
     shard.execute("SET", shard.key(f"unique:{probe.spec.unique}"), old.id)
 

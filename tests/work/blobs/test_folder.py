@@ -113,10 +113,10 @@ def test_every_way_to_enqueue_and_to_read_delivers_the_value(client: Client, she
         results = [client.tasks.run("echo", args), echo.enqueue(client, LARGE).result(60)]
         results += [handle.result(60) for handle in handles]
         assert client.tasks.run("delegate") is True
-    results += [first.get().result, list(first.follow())[-1].result]
+    results += [first.describe().result, list(first.follow())[-1].result]
 
     assert [one == LARGE for one in results] == [True] * 7
-    assert first.get().args == args
+    assert first.describe().args == args
     assert LARGE in shell("result", first.id).stdout
     assert len(json.dumps([task.to_json() for task in client.tasks.list()])) < 20_000
 
@@ -201,7 +201,7 @@ def test_a_large_step_outlasts_an_outage_and_is_replayed(
         with full_disk():
             handle = client.tasks.enqueue("draft")
             wait_until(lambda: "blob store cannot be used" in caplog.text, what="a failed upload")
-        wait_until(lambda: handle.get().state == "suspended", what="the approval")
+        wait_until(lambda: handle.describe().state == "suspended", what="the approval")
         sweep_later(client)
         client.tasks.approve(handle.id)
 
@@ -231,7 +231,7 @@ def test_a_value_that_looks_like_a_reference_is_only_a_value(client: Client) -> 
     run_burst(client, agent)
 
     assert as_value.result(60) == reference
-    assert as_arguments.get().args == reference
+    assert as_arguments.describe().args == reference
 
 
 def test_errors_name_the_setting(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,7 +244,7 @@ def test_errors_name_the_setting(client: Client, monkeypatch: pytest.MonkeyPatch
     with raises_code("payload-too-large", match="COORDQ_BLOB_URL"):
         client.tasks.enqueue("echo", {"value": LARGE})
     with raises_code("no-blob-store", match="COORDQ_BLOB_URL"):
-        stored.get()
+        stored.describe()
     for handle, reason in ((stored, "no-blob-store"), (produced, "result-too-large")):
         with pytest.raises(TaskFailed, match=f"{reason}.*COORDQ_BLOB_URL"):
             handle.result(60)
@@ -411,7 +411,7 @@ def test_two_servers_that_share_a_store_leave_each_others_values_alone(
         sweep_later(other)
         assert tracked(other) == []
 
-    assert handle.get().args == {"value": LARGE}
+    assert handle.describe().args == {"value": LARGE}
 
 
 def test_an_isolated_process_gets_and_returns_large_values(
@@ -466,5 +466,5 @@ def test_a_purge_of_the_queue_deletes_large_arguments(client: Client, folder: Pa
     client.queues.purge("default")
     sweep_later(client)
 
-    assert purged.get().args_deleted
+    assert purged.describe().args_deleted
     assert [file.stem for file in folder.iterdir()] == [kept.id]

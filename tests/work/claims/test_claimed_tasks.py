@@ -124,8 +124,8 @@ def test_beat_and_progress_renew_the_lease(client: Client) -> None:
     assert client.tasks.claim(me="bob") is None
     task.beat(3600)
 
-    assert (handle.get().lease_left_ms or 0) > 60_000
-    assert (handle.get().progress or {})["fraction"] == 0.25
+    assert (handle.describe().lease_left_ms or 0) > 60_000
+    assert (handle.describe().progress or {})["fraction"] == 0.25
     assert not client.workers.list()
 
 
@@ -136,7 +136,7 @@ def test_failures_spend_attempts_and_releases_do_not(fleet: Client) -> None:
     take(fleet).release(0.001)
 
     assert [take(fleet).fail(OSError("no disk")) for _ in range(2)] == [True, False]
-    assert (handle.get().state, runs(fleet)) == ("failed", {"ada": (0, 2)})
+    assert (handle.describe().state, runs(fleet)) == ("failed", {"ada": (0, 2)})
 
 
 def test_a_retry_waits_for_its_backoff(client: Client) -> None:
@@ -144,7 +144,7 @@ def test_a_retry_waits_for_its_backoff(client: Client) -> None:
     handle = client.tasks.enqueue("a", backoff=Backoff.fixed(3600, jitter="none"))
     take(client).fail("no")
 
-    assert (client.tasks.claim(me="ada"), handle.get().state) == (None, "scheduled")
+    assert (client.tasks.claim(me="ada"), handle.describe().state) == (None, "scheduled")
 
 
 def test_only_the_first_outcome_counts(client: Client) -> None:
@@ -171,7 +171,7 @@ def test_the_next_call_ends_a_cancelled_task(client: Client, step: str) -> None:
     for _ in range(2):
         with pytest.raises(TaskCancelled):
             getattr(task, step)()
-    assert (handle.get().state, runs(client)) == ("cancelled", {})
+    assert (handle.describe().state, runs(client)) == ("cancelled", {})
 
 
 def test_beats_do_not_outlast_timeouts(client: Client) -> None:
@@ -187,8 +187,8 @@ def test_beats_do_not_outlast_timeouts(client: Client) -> None:
         wait_until(first.beat, what="the timeout")
     with pytest.raises(StaleClaim):
         second.finish()
-    assert (slow.get().state, reason(client, slow.id)) == ("scheduled", "timeout")
-    assert (late.get().state, reason(client, late.id)) == ("failed", "deadline")
+    assert (slow.describe().state, reason(client, slow.id)) == ("scheduled", "timeout")
+    assert (late.describe().state, reason(client, late.id)) == ("failed", "deadline")
 
 
 def test_a_limit_holds(fleet: Client) -> None:
@@ -225,7 +225,7 @@ def test_a_flow_runs_to_its_end(fleet: Client) -> None:
 
     assert last.args == fleet.tasks.claimed(last.token).args == {"numbers": [2, 4]}
     last.finish()
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_a_map_over_no_list_fails_its_flow_only(client: Client) -> None:
@@ -235,7 +235,7 @@ def test_a_map_over_no_list_fails_its_flow_only(client: Client) -> None:
     handle = client.flows.run(flow)
     take(client).finish(7)
 
-    assert (client.tasks.claim(me="ada"), handle.get().state) == (None, "failed")
+    assert (client.tasks.claim(me="ada"), handle.describe().state) == (None, "failed")
 
 
 @pytest.mark.integration

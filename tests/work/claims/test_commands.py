@@ -64,7 +64,7 @@ def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
         for _ in range(2):
             assert shell.json("task", "finish", token, *words.split())["outcome"] == outcome
 
-    assert (handle.get().state, handle.get().attempt) == ("failed", 2)
+    assert (handle.describe().state, handle.describe().attempt) == ("failed", 2)
     assert shell("task", "claim", "--me", "sh").exit_code == 3
     assert shell.json("agent", "stats")[0]["failed"] == 2
 
@@ -96,12 +96,12 @@ def test_finish_refuses_another_outcome(
     )
     token = shell.line("task", "claim", "--me", "sh", "--wait", "1m")
     said = shell.line("task", "finish", token, *first.split())
-    version = handle.get().version
+    version = handle.describe().version
 
     refused = shell("task", "finish", token, *other.split())
 
     assert (refused.exit_code, "has already ended" in refused.stderr) == (5, True)
-    assert (shell.line("task", "finish", token, *repeat.split()), handle.get().version) == (
+    assert (shell.line("task", "finish", token, *repeat.split()), handle.describe().version) == (
         said,
         version,
     )
@@ -113,7 +113,10 @@ def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: She
     token = shell.line("task", "claim", "--me", "sh")
     shell.json("task", "beat", token, "--done", "1", "--total", "4")
     shell.json("task", "beat", token, "--message", "reading")
-    assert (handle.get().progress or {}).items() >= {("fraction", 0.25), ("message", "reading")}
+    assert (handle.describe().progress or {}).items() >= {
+        ("fraction", 0.25),
+        ("message", "reading"),
+    }
     assert shell("queue", "audit").exit_code == 0
     handle.cancel()
 

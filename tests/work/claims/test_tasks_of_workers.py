@@ -72,7 +72,7 @@ def test_a_rejection_cannot_be_overruled(
         for shard in range(client.engine.shards):
             assert Audit(client.engine, shard, dry_run=True).run().findings == []
         run_burst(client, agent)
-        assert {task.get().state for task in begun} == {"failed"}
+        assert {task.describe().state for task in begun} == {"failed"}
 
 
 @pytest.mark.parametrize("ending", ["retry", "release", "failed", "crash"])

@@ -52,7 +52,7 @@ def test_a_handle_shows_a_flow_from_start_to_end(client: Client) -> None:
     succeed(client, claim_task(client), "second")
 
     assert handle.result(timeout=60) == {"b": "second"}
-    done = handle.get()
+    done = handle.describe()
     assert (done.state, done.left, done.total) == ("succeeded", 0, 2)
     assert done.to_json()["nodes"][1]["key"] == "b"
 
@@ -72,7 +72,7 @@ def test_a_flow_larger_than_a_page_is_submitted_and_read(client: Client) -> None
     flow = Flow("large")
     flow.map("job", ({"n": n} for n in range(203)), key="part").reduce("job", into="parts")
 
-    view = client.flows.run(flow).get()
+    view = client.flows.run(flow).describe()
 
     assert [node.key for node in view.nodes[:2]] == ["part.0", "part.1"]
     assert (len(view.nodes), len(view.edges), view.total) == (204, 203, 204)
@@ -126,7 +126,7 @@ def test_a_failed_node_has_the_result_of_its_fallback(client: Client) -> None:
     succeed(client, claim_task(client, "other"), "second best")
 
     assert handle.result(timeout=60) == {"a": "second best"}
-    assert handle.get().failures() == ()
+    assert handle.describe().failures() == ()
 
 
 def test_a_flow_returns_the_result_of_a_node(client: Client) -> None:
@@ -139,11 +139,11 @@ def test_a_flow_returns_the_result_of_a_node(client: Client) -> None:
     succeed(client, claim_task(client), 1)
     fail(client, claim_task(client))
     succeed(client, claim_task(client, "other"), [1, 2])
-    assert (handle.get().returns, handle.get().result) == ("total", None)
+    assert (handle.describe().returns, handle.describe().result) == ("total", None)
     succeed(client, claim_task(client), "notified")
 
     assert handle.result(timeout=60) == [1, 2]
-    view = handle.get()
+    view = handle.describe()
     assert (view.result, view.to_json()["result"]) == ([1, 2], [1, 2])
     assert handle.summary().result is None
 
@@ -157,7 +157,7 @@ def test_a_flow_returns_none_when_its_node_was_skipped(client: Client) -> None:
     succeed(client, claim_task(client), 1)
 
     assert handle.result(timeout=60) is None
-    assert (handle.get().state, handle.get().result) == ("succeeded", None)
+    assert (handle.describe().state, handle.describe().result) == ("succeeded", None)
 
 
 def test_a_failed_flow_has_no_result(client: Client) -> None:
@@ -171,7 +171,7 @@ def test_a_failed_flow_has_no_result(client: Client) -> None:
 
     with pytest.raises(FlowFailed, match="b: ValueError"):
         handle.result(timeout=60)
-    assert handle.get().result is None
+    assert handle.describe().result is None
 
 
 def test_flows_are_listed_newest_first(client: Client) -> None:
@@ -263,7 +263,7 @@ def test_a_finished_flow_can_be_deleted(client: Client) -> None:
 
     client.flows.delete(handle.id)
 
-    for call in (handle.get, lambda: client.flows.delete(handle.id)):
+    for call in (handle.describe, lambda: client.flows.delete(handle.id)):
         with pytest.raises(FlowNotFound):
             call()
     with pytest.raises(TaskNotFound):
@@ -303,7 +303,7 @@ def test_a_node_that_always_runs_does_not_hide_a_failure(
     handle = client.flows.run(flow)
 
     if is_cancelled:
-        client.tasks.cancel(handle.get().node("work").id)
+        client.tasks.cancel(handle.describe().node("work").id)
     else:
         fail(client, claim_task(client))
     succeed(client, claim_task(client))
@@ -312,7 +312,7 @@ def test_a_node_that_always_runs_does_not_hide_a_failure(
         handle.result(timeout=60)
     handle.retry()
     succeed(client, claim_task(client))
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 @pytest.mark.parametrize("way", ["error", "continue", "need", "link"])
@@ -329,7 +329,7 @@ def test_a_node_that_always_runs_can_handle_a_failure(client: Client, way: str) 
     fail(client, claim_task(client))
     succeed(client, claim_task(client))
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_a_result_has_only_the_nodes_that_no_other_follows_on_success(client: Client) -> None:

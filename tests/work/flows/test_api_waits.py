@@ -34,7 +34,7 @@ def test_an_approval_is_answered_once(client: Client) -> None:
     flow = Flow("ask")
     flow.approval("ship")
     handle = client.flows.run(flow)
-    asked = handle.get().node("ship")
+    asked = handle.describe().node("ship")
 
     client.tasks.approve(asked.id, by="ada", note="fine", value=[1])
 
@@ -60,7 +60,7 @@ def test_a_node_is_answered_by_its_key(url: str) -> None:
         client.tasks.approve(handle.id, "ship", value=7)
         asyncio.run(refuse(handle.id))
 
-        view = handle.get()
+        view = handle.describe()
         assert client.tasks.get(view.node("ship").id).result == 7
         assert view.node("bill").state == "failed"
         with pytest.raises(TaskNotFound, match=r"has no task 'shop'; did you mean 'ship'\? `"):
@@ -79,7 +79,7 @@ def test_a_rejection_fails_the_node(client: Client) -> None:
     flow.approval("ship")
     handle = client.flows.run(flow)
 
-    client.tasks.reject(handle.get().node("ship").id, by="bob", note="too early")
+    client.tasks.reject(handle.describe().node("ship").id, by="bob", note="too early")
 
     with pytest.raises(FlowFailed, match="too early"):
         handle.result(timeout=60)
@@ -117,7 +117,7 @@ def test_why_names_the_dependencies_or_the_approval(client: Client) -> None:
     parts = flow.map("job", [{"n": 1}, {"n": 2}], key="part")
     flow.approval("ship", after=flow.join("job", parts, key="sum"))
     handle = client.flows.run(flow)
-    ids = {node.key: node.id for node in handle.get().nodes}
+    ids = {node.key: node.id for node in handle.describe().nodes}
     held = claim_task(client)
 
     explanation = client.tasks.why(ids["sum"])
@@ -175,7 +175,7 @@ async def test_the_async_client_waits_for_a_flow(client: Client, url: str) -> No
         assert await waiting == {"a": 1}
         assert await handle.result() == {"a": 1}
         second = await aclient.tasks.enqueue("job", depends_on=[ready_task_id(client)])
-        assert (await second.get()).state == "waiting"
+        assert (await second.describe()).state == "waiting"
 
 
 def ready_task_id(client: Client) -> str:
@@ -193,7 +193,7 @@ def test_the_approvals_of_a_flow_are_those_of_its_nodes(client: Client) -> None:
 
     (request,) = client.tasks.approvals(handle.id)
 
-    assert request.task_id == handle.get().node("ship").id
+    assert request.task_id == handle.describe().node("ship").id
 
 
 def test_a_late_answer_does_not_decide_the_request_of_a_retried_flow(client: Client) -> None:

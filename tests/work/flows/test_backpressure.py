@@ -117,7 +117,7 @@ def test_an_accepted_flow_is_not_stopped_by_a_full_queue(client: Client) -> None
 
     succeed(client, claim_task(client, "parent"))
 
-    assert handle.get().node("second").state == "ready"
+    assert handle.describe().node("second").state == "ready"
 
 
 def test_nothing_is_shed_for_a_flow(client: Client) -> None:
@@ -158,7 +158,7 @@ def test_arguments_in_the_blob_store_do_not_count(
 
     handle = client.tasks.enqueue("job", {"text": "x" * INLINE_MAX}, on_full="reject", **options)
 
-    assert handle.get().state == "waiting"
+    assert handle.describe().state == "waiting"
 
 
 def test_a_flow_needs_room_for_the_bytes_of_its_first_tasks(client: Client) -> None:

@@ -18,7 +18,7 @@ def test_a_task_waits_for_others(client: Client) -> None:
     first = client.tasks.enqueue("job")
     second = client.tasks.enqueue("job", depends_on=[first])
     third, fourth = client.tasks.enqueue_many([("job", None)] * 2, depends_on=[first.id, second])
-    assert second.get().state == "waiting"
+    assert second.describe().state == "waiting"
     assert client.tasks.why(third.id) == (
         f"It waits for 2 of 2 tasks to end: job {first.id} (ready), job {second.id} (waiting)."
     )
@@ -49,7 +49,7 @@ def test_why_names_the_unfinished_dependencies(client: Client) -> None:
         f"It waits for 120 of 120 tasks to end: job {many[0].id} (ready), job"
     )
     assert explanation.endswith(" and 115 more.")
-    assert last.get().spec.depends_on == tuple(one.id for one in many[:100])
+    assert last.describe().spec.depends_on == tuple(one.id for one in many[:100])
 
 
 def test_why_tolerates_a_deleted_dependency(client: Client) -> None:
@@ -66,7 +66,7 @@ def test_why_tolerates_a_deleted_flow(client: Client) -> None:
     """The task still exists, so `why` gives a shorter answer without the graph."""
     flow = Flow("gone")
     flow.chain("job", "job")
-    view = client.flows.run(flow).get()
+    view = client.flows.run(flow).describe()
     client.engine.execute(0, "DEL", keys.flow(keys.root(client.namespace, 0), view.id))
 
     assert client.tasks.why(view.nodes[1].id) == "It waits for another task to end."
@@ -126,7 +126,7 @@ def test_a_dependent_is_added_while_others_are_being_released(client: Client) ->
     succeed(client, claim_task(client))
     assert client.queues.get("default").waiting > 0
 
-    assert client.tasks.enqueue("last", depends_on=first).get().state == "ready"
+    assert client.tasks.enqueue("last", depends_on=first).describe().state == "ready"
 
 
 def test_a_task_that_was_retried_before_all_were_told_gets_new_dependents(client: Client) -> None:
@@ -139,7 +139,7 @@ def test_a_task_that_was_retried_before_all_were_told_gets_new_dependents(client
 
     succeed(client, claim_task(client))
 
-    assert last.get().state == "ready"
+    assert last.describe().state == "ready"
     assert client.queues.get("default").waiting == 0
 
 
@@ -149,7 +149,7 @@ def test_a_cancel_reaches_all_dependents_without_a_worker(client: Client) -> Non
     flow.chain(*["job"] * 60)
     handle = client.flows.run(flow)
 
-    client.tasks.cancel(handle.get().nodes[0].id)
+    client.tasks.cancel(handle.describe().nodes[0].id)
 
     assert client.queues.get("default").waiting == 0
 
@@ -164,11 +164,11 @@ def test_a_task_function_takes_depends_on(client: Client) -> None:
     first = client.tasks.enqueue("job")
     after_first = send.options(depends_on=iter([first])).options(priority="high")
     handles = [after_first.enqueue(client, to) for to in ("ada", "bob")]
-    assert [handle.get().state for handle in handles] == ["waiting"] * 2
+    assert [handle.describe().state for handle in handles] == ["waiting"] * 2
 
     succeed(client, claim_task(client))
 
-    assert [(handle.get().state, handle.get().queue) for handle in handles] == [
+    assert [(handle.describe().state, handle.describe().queue) for handle in handles] == [
         ("ready", "mail")
     ] * 2
     with pytest.raises(InvalidOption, match="'after'"):

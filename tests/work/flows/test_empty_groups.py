@@ -96,7 +96,7 @@ def test_what_follows_ends_the_same_for_no_task_and_for_one(client: Client) -> N
 
     endings: tuple[dict[Any, Any], ...] = ({}, {})
     for (size, *case), handle in handles.items():
-        view = handle.get()
+        view = handle.describe()
         (last,) = (node for node in view.nodes if node.key == "last")
         endings[size][tuple(case)] = (view.state, last.state)
     assert endings[0] == endings[1]
@@ -132,7 +132,7 @@ def test_settled_does_not_hide_the_failure_before_an_empty_map(inline_client: Cl
     packed = mapped(flow, 0, after=flow.task(charge, {"declined": True}))
     flow.task(work, {"parts": packed.settled}, key="last")
 
-    view = inline_client.flows.run(flow).get()
+    view = inline_client.flows.run(flow).describe()
 
     assert view.state == "failed"
     assert [node.state for node in view.nodes if node.key == "last"] == ["succeeded"]
@@ -170,7 +170,7 @@ def test_after_applies_to_a_part_that_is_a_node_already(
     charge = flow.task("charge")
     combine(flow, flow.task("notify"), after=charge.link(on=on))
 
-    view = client.flows.run(flow).get()
+    view = client.flows.run(flow).describe()
 
     notify = view.node("notify")
     assert notify.state == "waiting"

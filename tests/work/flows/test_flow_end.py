@@ -287,8 +287,8 @@ def test_a_cancelled_last_node_fails_its_flow(
     flow.on_success(give, key="cheer")
     with coordq.connect(redis_url, namespace=namespace) as client:
         handle = client.flows.run(flow)
-        client.tasks.cancel(handle.get().node("last").id, reason="too dear")
-        view = handle.get()
+        client.tasks.cancel(handle.describe().node("last").id, reason="too dear")
+        view = handle.describe()
 
     assert (view.state, view.node("cheer").state) == ("failed", "skipped")
     assert view.cause == "last: cancelled: too dear"
@@ -325,12 +325,12 @@ def test_what_handlers_cope_with_does_not_fail_a_flow(
     with coordq.connect(redis_url, namespace=namespace) as client:
         handle = client.flows.run(flow)
         run_burst(client, agent)
-        client.tasks.approve(handle.get().node("tolerant").id)
-        other = handle.get().node("other").id
+        client.tasks.approve(handle.describe().node("tolerant").id)
+        other = handle.describe().node("other").id
         if then:
             client.tasks.cancel(other)
             run_burst(client, agent)
-            assert handle.get().state == "failed"
+            assert handle.describe().state == "failed"
         if then == "requeue":
             client.tasks.retry(other)
         elif then == "retry":
@@ -338,4 +338,4 @@ def test_what_handlers_cope_with_does_not_fail_a_flow(
         client.tasks.signal("go", ttl=600)
         run_burst(client, agent)
 
-        assert handle.get().state == "succeeded"
+        assert handle.describe().state == "succeeded"

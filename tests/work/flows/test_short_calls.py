@@ -112,7 +112,7 @@ def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str)
     for _ in range(4):  # each claim fires a page of the edges
         run_burst(client, agent)
 
-    states = [one.state for one in handle.get().nodes if one.name == "next"]
+    states = [one.state for one in handle.describe().nodes if one.name == "next"]
     assert states == ["ready", "skipped"] * 60
 
 
@@ -136,7 +136,7 @@ def test_a_retry_keeps_the_condition_values_of_a_large_result(client: coordq.Cli
 
     handle.retry()
 
-    assert [one.state for one in handle.get().nodes] == ["succeeded", "ready", "skipped"]
+    assert [one.state for one in handle.describe().nodes] == ["succeeded", "ready", "skipped"]
 
 
 def test_a_page_of_a_deletion_ends_after_a_megabyte(flows: FlowClient) -> None:

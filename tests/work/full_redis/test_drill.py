@@ -105,7 +105,7 @@ def test_the_fleet_comes_back(server_binary: Path, tmp_path: Path, section: str)
         client.bus.add_group(coordq.ConsumerGroup("forgotten", ("audit",)))
         client.bus.set_channel_capacity("audit", max_entries=10_000, max_bytes=10**9)
         running = client.tasks.enqueue("importer", {"stop": str(tmp_path / "stop")})
-        wait_until(lambda: running.get().state == "running")
+        wait_until(lambda: running.describe().state == "running")
 
         def run(*words: str, check: bool = True) -> str:
             command = [sys.executable, "-m", *words, "--url", url]

@@ -149,7 +149,7 @@ def test_the_oldest_journals_and_output_make_room(server: Server, client: coordq
 
     client.tasks.enqueue("answer")
 
-    deleted = [handle.get().journal_deleted for handle in handles]
+    deleted = [handle.describe().journal_deleted for handle in handles]
     assert deleted == sorted(deleted, reverse=True)
     assert (deleted[0], deleted[-1]) == (True, False)
     assert len(server.ask("KEYS", "*:output:*")) == deleted.count(False)
@@ -214,7 +214,7 @@ def test_recent_and_unsuccessful_tasks_keep_everything(
     with InProcessWorker(client, agent):
         failed = client.tasks.enqueue("answer", {"fails": True})
         recent = client.tasks.enqueue("answer")
-        wait_until(lambda: failed.get().state.ended and recent.get().state.ended)
+        wait_until(lambda: failed.describe().state.ended and recent.describe().state.ended)
     move_ends(client, -6000)
     move_ends(client, 600_000, in_lists=False)  # It is still recent on a slow machine.
 
@@ -329,7 +329,7 @@ def test_a_result_lives_as_long_without_its_journal(server: Server, client: coor
         client.tasks.run("wait", {"task_id": handle.id}, timeout=60)
 
     assert handle.result(60) == 1
-    assert handle.get().journal_deleted
+    assert handle.describe().journal_deleted
 
 
 def test_a_rewind_that_races_for_the_journal(server: Server, client: coordq.Client) -> None:
@@ -350,7 +350,9 @@ def test_a_rewind_that_races_for_the_journal(server: Server, client: coordq.Clie
         wait_until(lambda: not client.engine.run(make_room(0)).has_deleted)
         list(rewinds)
 
-    outcomes = {(task.state.value, task.journal_deleted) for task in (one.get() for one in handles)}
+    outcomes = {
+        (task.state.value, task.journal_deleted) for task in (one.describe() for one in handles)
+    }
     assert outcomes <= {("ready", False), ("succeeded", True)}
 
 

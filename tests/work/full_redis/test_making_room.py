@@ -97,9 +97,9 @@ def test_the_oldest_arguments_make_room_for_a_new_task(
 
     client.tasks.enqueue("measure", {"text": "urgent"})
 
-    deleted = [handle.get().args_deleted for handle in handles]
+    deleted = [handle.describe().args_deleted for handle in handles]
     assert deleted == sorted(deleted, reverse=True)
-    assert (handles[0].get().args, handles[-1].get().args) == (None, {"text": LARGE})
+    assert (handles[0].describe().args, handles[-1].describe().args) == (None, {"text": LARGE})
     assert {handle.result(60) for handle in handles} == {len(LARGE)}
     with pytest.raises(Conflict, match="arguments were deleted"):
         client.tasks.retry(handles[0].id, from_step="measure")
@@ -117,13 +117,13 @@ def test_only_succeeded_tasks_lose_their_arguments(server: Server, size: int) ->
             cancelled.cancel()
             kept = [rewound, cancelled, enqueue("broken", args)]
             kept.append(enqueue("secret", args | {"key": "needed for masking"}))
-            wait_until(lambda: all(one.get().state.ended for one in (*succeeded, *kept)))
+            wait_until(lambda: all(one.describe().state.ended for one in (*succeeded, *kept)))
         client.tasks.retry(rewound.id, from_step="measure")
 
         take_all_that_can_go(server, client)
 
-        assert [handle.get().args for handle in succeeded] == [None] * 8
-        assert [handle.get().args_deleted for handle in kept] == [False] * 4
+        assert [handle.describe().args for handle in succeeded] == [None] * 8
+        assert [handle.describe().args_deleted for handle in kept] == [False] * 4
         client.tasks.retry(cancelled.id)
 
 
@@ -175,7 +175,9 @@ def test_a_rewind_that_races_for_the_arguments(server: Server, client: coordq.Cl
         wait_until(lambda: not client.engine.run(make_room(0)).has_deleted)
         list(rewinds)
 
-    outcomes = {(task.state.value, task.args is None) for task in (one.get() for one in handles)}
+    outcomes = {
+        (task.state.value, task.args is None) for task in (one.describe() for one in handles)
+    }
     assert outcomes <= {("ready", False), ("succeeded", True)}
 
 
@@ -185,7 +187,7 @@ def test_a_purged_task_is_cancelled_and_has_no_arguments(client: coordq.Client) 
 
     client.queues.purge("default")
 
-    assert handle.get().args is None
+    assert handle.describe().args is None
     with pytest.raises(TaskCancelled):
         handle.result(60)
     with pytest.raises(Conflict, match="arguments were deleted"):
@@ -228,7 +230,7 @@ def test_on_end_gets_the_arguments_before_they_go(server: Server, client: coordq
     take_all_that_can_go(server, client)
 
     with InProcessWorker(client, hooked):
-        wait_until(lambda: handle.get().args_deleted)
+        wait_until(lambda: handle.describe().args_deleted)
     assert seen == [{"text": LARGE}]
 
 
@@ -258,7 +260,7 @@ def test_purge_results_keeps_what_is_needed(server: Server, client: coordq.Clien
         client.flows.run(flow).result(60)
         done = client.tasks.enqueue_many([("measure", {"text": ""})] * 150)
         dead, waiting = client.tasks.enqueue("broken", {"text": ""}), client.tasks.enqueue("parent")
-        wait_until(lambda: all(handle.get().state.ended for handle in (*done, dead)))
+        wait_until(lambda: all(handle.describe().state.ended for handle in (*done, dead)))
         wait_until(client.tasks.approvals)
         server.config(maxmemory="1")
         purge = client.tasks.purge_results
@@ -268,9 +270,9 @@ def test_purge_results_keeps_what_is_needed(server: Server, client: coordq.Clien
             assert sum(pool.map(lambda _: purge(), range(2))) == 210
 
         with pytest.raises(TaskNotFound):
-            done[0].get()
+            done[0].describe()
         assert not client.flows.list()
-        assert dead.get().state == "failed"
+        assert dead.describe().state == "failed"
         client.tasks.approve(waiting.id)
         assert waiting.result(60) == len(LARGE)
 
@@ -284,7 +286,7 @@ def test_a_failed_flow_goes_once_it_has_no_dead_letter(
     flow.task("broken", {"text": LARGE}, after=nodes)
     with InProcessWorker(client, agent):
         failed = client.flows.run(flow)
-        wait_until(lambda: failed.get().state == "failed")
+        wait_until(lambda: failed.describe().state == "failed")
     one_node = coordq.Flow("one")
     one_node.task("measure", {"text": ""})
     client.flows.run(one_node)
@@ -368,7 +370,7 @@ def test_deleted_arguments_uncover_no_secret(server: Server, client: coordq.Clie
     with InProcessWorker(client, agent), coordq.connect(server.url) as operator:
         take_all_that_can_go(server, client)
 
-        (shown,) = mask_tasks(operator, [handle.get()])
+        (shown,) = mask_tasks(operator, [handle.describe()])
 
     assert shown.args_deleted
     assert "open-sesame" not in shown.result

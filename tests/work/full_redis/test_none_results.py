@@ -139,7 +139,7 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
             "output": enqueue("stream").id,
             "waiter": awaited.id,
             "dependent": dependency.id,
-            "flow": flow_handle.get().nodes[0].id,
+            "flow": flow_handle.describe().nodes[0].id,
             "plan": plan.start(item).id,
             "hook": enqueue("watched", {"hook_hangs": True}).id,
         }

@@ -107,7 +107,7 @@ class Fleet:
         return handles
 
     def wait_until_blocked(self, handle: Any) -> None:
-        self.worker.wait_for(f"{handle.id} ({handle.get().name}) waits until Redis has room")
+        self.worker.wait_for(f"{handle.id} ({handle.describe().name}) waits until Redis has room")
 
     def assert_ran_once(self, handles: list[Any]) -> None:
         for handle in handles:

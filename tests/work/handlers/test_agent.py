@@ -86,7 +86,7 @@ def test_a_task_can_still_be_called() -> None:
 
 def test_enqueue_sends_arguments_by_name_with_the_task_s_options(client: Client) -> None:
     """The options in the definition travel with the task."""
-    task = fetch.enqueue(client, "u", depth=2).get()
+    task = fetch.enqueue(client, "u", depth=2).describe()
 
     assert (task.name, task.queue, task.args) == ("fetch", "pages", {"url": "u", "depth": 2})
     assert (task.spec.max_attempts, task.spec.timeout_ms) == (5, 30_000)
@@ -96,9 +96,9 @@ def test_options_change_one_call_and_not_the_task(client: Client) -> None:
     """`options` returns a copy."""
     urgent = fetch.options(priority="critical", max_attempts=1)
 
-    assert urgent.enqueue(client, "u").get().spec.priority == "critical"
-    assert urgent.options(max_attempts=2).enqueue(client, "u").get().spec.max_attempts == 2
-    assert fetch.enqueue(client, "u").get().spec.priority == "normal"
+    assert urgent.enqueue(client, "u").describe().spec.priority == "critical"
+    assert urgent.options(max_attempts=2).enqueue(client, "u").describe().spec.max_attempts == 2
+    assert fetch.enqueue(client, "u").describe().spec.priority == "normal"
 
 
 def test_enqueue_with_an_async_client_is_awaited() -> None:
@@ -107,7 +107,7 @@ def test_enqueue_with_an_async_client_is_awaited() -> None:
     async def run() -> tuple[str, Any]:
         async with connect_async("fake://") as aclient:
             handle = await add.enqueue(aclient, 1)
-            return handle.id, await handle.get()
+            return handle.id, await handle.describe()
 
     task_id, task = asyncio.run(run())
 
@@ -119,7 +119,7 @@ def test_many_calls_go_in_one_batch(client: Client) -> None:
     """`enqueue_many` takes the result of `item`."""
     handles = client.tasks.enqueue_many([add.item(n) for n in range(3)])
 
-    assert [handle.get().args for handle in handles] == [{"a": 0}, {"a": 1}, {"a": 2}]
+    assert [handle.describe().args for handle in handles] == [{"a": 0}, {"a": 1}, {"a": 2}]
 
 
 def test_a_result_has_the_annotated_type() -> None:
@@ -214,4 +214,4 @@ def test_a_backoff_travels_with_the_task(client: Client) -> None:
     @fresh.task(backoff=Backoff.fixed(7))
     def run() -> None: ...
 
-    assert run.enqueue(client).get().spec.backoff == Backoff.fixed(7)
+    assert run.enqueue(client).describe().spec.backoff == Backoff.fixed(7)

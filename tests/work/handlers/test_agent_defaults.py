@@ -63,7 +63,7 @@ def test_a_task_that_is_enqueued_by_its_path_gets_the_defaults(
 
         assert task.name == name
         assert handle.result(30) == 1
-        assert (handle.get().queue, handle.get().max_attempts) == ("mail", 2)
+        assert (handle.describe().queue, handle.describe().max_attempts) == ("mail", 2)
         assert client.flows.run(flow).result(30) == 1
 
 

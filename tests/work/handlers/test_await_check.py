@@ -93,7 +93,7 @@ def test_a_call_without_await_fails_the_task(client: Client, task: Any) -> None:
             handle = task.enqueue(client, method)
             with pytest.raises(TaskFailed, match=f"await ctx.{method}"):
                 handle.result(60)
-            assert handle.get().attempt == 1
+            assert handle.describe().attempt == 1
     assert shipped == []
 
 

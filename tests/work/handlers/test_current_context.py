@@ -148,7 +148,7 @@ def test_a_wrapped_error_of_the_budget_is_not_retried(
         handle.result(timeout=60)
 
     assert attempts == [1]
-    assert (handle.get().error or {})["reason"] == "budget-exceeded"
+    assert (handle.describe().error or {})["reason"] == "budget-exceeded"
 
 
 def test_the_failure_of_a_fallback_and_an_explicit_retry_wrap_nothing(client: Client) -> None:

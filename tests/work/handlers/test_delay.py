@@ -17,7 +17,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Middleware, OutgoingTask, SyncContext
-from coordq.errors import InvalidArguments, InvalidOption, TaskFailed
+from coordq.errors import InvalidArguments, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.handlers.default_client import connect_defaults, forget_clients, worker_options
 
@@ -264,7 +264,7 @@ def test_an_awaited_delay_enqueues_once(client: Client) -> None:
     @signups.task
     async def sign_up() -> str:
         handle = await send_mail.delay(1)
-        return (await handle.get()).name
+        return (await handle.describe()).name
 
     @signups.task(backoff=coordq.Backoff.fixed(0))
     async def sign_up_with_client() -> None:
@@ -286,8 +286,11 @@ async def test_get_with_a_timeout_names_the_method_that_waits(client: Client) ->
     handles: list[Any] = [send_mail.delay(1), client.tasks.enqueue("other"), client.flows.run(flow)]
     async_handle: Any = await send_mail.delay_async(1)
 
-    for handle in handles:
-        with pytest.raises(InvalidOption, match=r"handle\.result\(timeout="):
+    for handle in (*handles, async_handle):
+        with pytest.raises(AttributeError, match=r"handle\.result\(timeout="):
             handle.get(timeout=1)
-    with pytest.raises(InvalidOption, match=r"handle\.result\(timeout="):
-        await async_handle.get(1)
+        for name in ("ready", "status", "state"):
+            with pytest.raises(AttributeError, match=r"handle\.describe\(\)\.state"):
+                getattr(handle, name)
+        with pytest.raises(AttributeError, match="has no attribute 'other'"):
+            handle.other()

@@ -392,6 +392,8 @@ def test_lazy_texts_of_django_are_sent_as_text(client: Client) -> None:
 
     assert call(simple, hello, {"lines": [hello]}) == ("Hello", {"lines": ["Hello"]})
     assert call(typed, hello, DAY) == ("Hello", DAY)
-    assert client.tasks.enqueue("simple", {"subject": hello}).get().args == {"subject": "Hello"}
+    assert client.tasks.enqueue("simple", {"subject": hello}).describe().args == {
+        "subject": "Hello"
+    }
     with pytest.raises(InvalidArguments):
         call(simple, "Hello", functional.lazy(lambda: [1], list)())

@@ -93,12 +93,12 @@ def test_each_user_has_a_unique_key_of_their_own(declared: coordq.Client) -> Non
 def test_spellings_and_defaults_give_the_key_of_the_handlers_value(declared: coordq.Client) -> None:
     """Otherwise a caller could leave a limit by writing a UUID in capitals."""
     expected = (f"shop:{SHOP}/1/north",)
-    assert order.enqueue(declared, SHOP).get().spec.limits == expected
+    assert order.enqueue(declared, SHOP).describe().spec.limits == expected
     for args in ({"shop": SHOP.hex.upper()}, {"shop": str(SHOP), "number": "1", "region": "north"}):
-        assert declared.tasks.enqueue("order", args).get().spec.limits == expected
+        assert declared.tasks.enqueue("order", args).describe().spec.limits == expected
 
     args, options = split_readings({"account": AmbiguousValue(1.1, {"": "1.10"})}, {})
-    task = declared.tasks.enqueue("sync", args, **options).get()
+    task = declared.tasks.enqueue("sync", args, **options).describe()
     assert task.spec.limits == ("api", "account:1.10")
 
 
@@ -219,7 +219,7 @@ def test_the_inline_runner_fills_keys_too() -> None:
     flow.returns(flow.task(sync, {"account": flow.task(same, {"value": "open"})}))
     with InlineRunner(bank):
         assert coordq.get_client().flows.run(flow).result() == "open"
-        assert sync.delay("open").get().spec.limits == ("api", "account:open")
+        assert sync.delay("open").describe().spec.limits == ("api", "account:open")
 
 
 def test_a_batch_has_a_key_for_each_entry() -> None:
@@ -241,7 +241,7 @@ def test_a_task_that_came_before_its_declaration_waits_for_its_key(paused: coord
         paused.limits.resume("account:closed")
 
         assert early.result(60) == "closed"
-        assert early.get().attempt == 1
+        assert early.describe().attempt == 1
         with pytest.raises(TaskFailed, match="account"):
             wrong.result(60)
 
@@ -260,7 +260,7 @@ def test_a_flow_fills_keys_from_the_results_of_other_tasks(paused: coordq.Client
         handle = paused.flows.run(flow)
 
         def node_ids() -> dict[str, str]:
-            return {node.key: node.id for node in handle.get().nodes}
+            return {node.key: node.id for node in handle.describe().nodes}
 
         wait_until(lambda: "item.0" in node_ids(), what="the task of the map")
         ids = node_ids()
@@ -282,7 +282,7 @@ def test_an_agent_outside_workers_is_held_back_by_a_late_key(paused: coordq.Clie
     parent.finish("closed")
 
     assert paused.tasks.claim(me="me", names=["sync"]) is None
-    child = next(node for node in handle.get().nodes if node.key == "child")
+    child = next(node for node in handle.describe().nodes if node.key == "child")
     assert paused.tasks.get(child.id).spec.limits == ("api", "account:closed")
 
 

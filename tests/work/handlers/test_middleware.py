@@ -301,7 +301,7 @@ def test_enqueue_hooks_can_edit_the_task() -> None:
 
     with connect("fake://") as client:
         handle = show.options(headers={"mine": "yes"}).enqueue(client, 1)
-        spec = handle.get().spec
+        spec = handle.describe().spec
 
     assert spec.headers == {"mine": "yes", "trace": "show-1"}
     assert log == [handle.id]

@@ -126,7 +126,7 @@ def test_an_interrupted_run_is_no_end(client: Client, caplog: pytest.LogCaptureF
     with InProcessWorker(client, agent, drain_timeout=0):
         wait_until(lambda: runs)
 
-    assert handle.get().state == "ready"
+    assert handle.describe().state == "ready"
     assert f"task {handle.id} (job) was interrupted" in caplog.text
     assert not ends
     assert not list(client.tasks.list(queue="coordq.hooks"))
@@ -144,7 +144,7 @@ def test_a_purged_task_stays_until_its_hook_has_succeeded(client: Client) -> Non
 
     def is_gone() -> bool:
         try:
-            handle.get()
+            handle.describe()
         except TaskNotFound:
             return True
         return False

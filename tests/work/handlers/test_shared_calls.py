@@ -88,7 +88,9 @@ def test_each_end_of_a_run_sends_its_chunks(client: Client, ending: str) -> None
             await ctx.wait_signal("never")
 
     handle = start(client, handler)
-    wait_until(lambda: handle.get().state not in {"ready", "running"}, what="the end of the run")
+    wait_until(
+        lambda: handle.describe().state not in {"ready", "running"}, what="the end of the run"
+    )
     if ending == "waits":
         client.tasks.cancel(handle.id, force=True)
 

@@ -64,7 +64,7 @@ def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> 
         with pytest.raises(TaskFailed, match="not-awaited"):
             handle.result(30)
 
-    assert (handle.get().attempt, done) == (1, ["prepare"])
+    assert (handle.describe().attempt, done) == (1, ["prepare"])
 
 
 def test_a_step_that_yields_its_tokens(client: Client) -> None:

@@ -92,7 +92,7 @@ def failure(handle: coordq.TaskHandle[Any]) -> tuple[str | None, int, str]:
     """Reason, attempt and message of a task that must fail."""
     with pytest.raises(TaskFailed) as raised:
         handle.result(30)
-    task = handle.get()
+    task = handle.describe()
     return task.reason, task.attempt, str(raised.value)
 
 

@@ -146,7 +146,7 @@ def test_a_spawn_key_cannot_take_the_child_of_a_repeated_one(client: Client) -> 
     handle = fan_out.enqueue(client)
     run_burst(client, agent)
 
-    assert handle.get().reason == "ambiguous-key"
+    assert handle.describe().reason == "ambiguous-key"
     assert sorted(client.tasks.children(handle.id)) == ["a", "a#2", "page#2"]
 
 

@@ -82,7 +82,7 @@ agent.task(at=0)  # wrong
 def produce(client: Client) -> None:
     handle = save.enqueue(client, "u")
     assert_type(handle.result(), int)
-    assert_type(handle.get(), Task)
+    assert_type(handle.describe(), Task)
     assert_type(crawl.options(delay=1).run(client, url="u"), str)
     assert_type(next(plain.enqueue(client, 1).follow()), Task)
     client.tasks.enqueue("add", depends_on=[handle])
@@ -95,7 +95,7 @@ def produce(client: Client) -> None:
     save.options(countdown=5)  # wrong
     client.tasks.enqueue("add", queu="fast")  # wrong
     client.tasks.enqueue("add", max_attempts="3")  # wrong
-    print(handle.get().status)  # wrong
+    print(handle.describe().status)  # wrong
 
 async def call_directly() -> None:
     assert_type(add(1, b=2), int)

@@ -146,7 +146,7 @@ def test_why_names_the_limit_that_a_task_waits_for(client: Client) -> None:
         wait_until(lambda: sentence in client.tasks.why(waiting.id))
         wait_until(lambda: "coordq queue limit resume" in client.tasks.why(paused.id))
 
-    assert waiting.get().state == "ready"
+    assert waiting.describe().state == "ready"
 
 
 @pytest.mark.integration
@@ -161,13 +161,13 @@ def test_a_rate_limited_handler_holds_back_other_tasks(client: Client) -> None:
 
     with InProcessWorker(client, agent):
         first = call.enqueue(client, is_refused=True)
-        wait_until(lambda: first.get().state == "scheduled")
+        wait_until(lambda: first.describe().state == "scheduled")
         other = call.enqueue(client, is_refused=False)
         wait_until(lambda: "is paused for another" in client.tasks.why(other.id))
         client.limits.resume("weather")
         other.result(timeout=60)
 
-    assert first.get().attempt == 0
+    assert first.describe().attempt == 0
 
 
 def test_the_start_of_a_waiting_task_is_estimated_by_the_rate(client: Client) -> None:

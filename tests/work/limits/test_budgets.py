@@ -105,7 +105,7 @@ def reason(handle: coordq.TaskHandle[Any]) -> tuple[str | None, int]:
     """Reason and attempt of a task that must fail."""
     with pytest.raises(TaskFailed):
         handle.result(30)
-    return handle.get().reason, handle.get().attempt
+    return handle.describe().reason, handle.describe().attempt
 
 
 @pytest.mark.integration
@@ -127,7 +127,7 @@ def test_spending_is_booked_while_the_task_runs(client: Client) -> None:
 
     expect_spent(client, "acme", 5)
 
-    assert (spent(client, handle.id), handle.get().state) == ([(5, 100)], "running")
+    assert (spent(client, handle.id), handle.describe().state) == ([(5, 100)], "running")
 
 
 def test_totals_count_once_even_if_they_are_repeated_late_or_of_a_lost_claim(

@@ -35,14 +35,14 @@ def test_a_task_that_wakes_after_its_successor_has_started_cleans_up(
         first, own = (ShardClient(client.engine, one) for one in (0, number))
         with InProcessWorker(client, agent):
             old = deploy.options(id=coordq.new_id(number)).enqueue(client)
-            wait_until(lambda: old.get().state == "suspended")
+            wait_until(lambda: old.describe().state == "suspended")
             wait_until(lambda: not first.execute("EXISTS", first.key("permits:site")))
             client.tasks.enqueue("job", limits=["site"])
             successor = first.claim_only(lease_ms=600_000)
             client.tasks.signal("go")
             wait_until(lambda: {"cancelling", "cancelled"} & set(own.event_kinds(old.id)))
             first.finish_one(successor)
-            wait_until(lambda: old.get().state.ended)
+            wait_until(lambda: old.describe().state.ended)
 
-        assert (old.get().state, done) == ("cancelled", ["rent", "return"])
+        assert (old.describe().state, done) == ("cancelled", ["rent", "return"])
         own.audit()

@@ -193,7 +193,7 @@ def test_a_permit_that_will_be_free_is_no_deadlock_until_a_parent_takes_it(
     """The second parent is older than the first one's child, so it gets the permit."""
     fleet.limits.set("model", concurrency=2)
     other = fleet.tasks.enqueue("busy", **LIMITED)
-    wait_until(lambda: other.get().state == "running")
+    wait_until(lambda: other.describe().state == "running")
     first, second = fleet.tasks.enqueue_many([("blocks", {})] * 2, **LIMITED)
     waits = keys.question_waits(keys.root(fleet.namespace, 0), first.id)
     wait_until(lambda: fleet.engine.execute(0, "EXISTS", waits))

@@ -237,7 +237,7 @@ def test_long_waits_free_the_worker_and_use_no_attempt(client: Client, task: str
     client.limits.set("api", quota=SLOW_BUCKET)
     start(client, task, "costly", spends=1500).result(60)
     handles = [start(client, task, f"call {n}", max_attempts=1) for n in range(6)]
-    wait_until(lambda: all(handle.get().state == "scheduled" for handle in handles))
+    wait_until(lambda: all(handle.describe().state == "scheduled" for handle in handles))
     why = client.tasks.why(handles[1].id)
     assert "Step 'call' waits for limit 'api'" in why
     assert "number 2 of 6" in why
@@ -255,7 +255,7 @@ def test_parallel_steps_are_parked_together(client: Client, task: str) -> None:
     """Each of them has to learn that the run ends."""
     client.limits.pause("api")
     handle = client.tasks.enqueue(task, {"count": 3})
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
     client.limits.resume("api")
 
@@ -404,7 +404,7 @@ def test_waits_can_be_answered_while_a_step_is_parked(client: Client, task: str)
     """With a daily quota, the person would only be asked the next day."""
     client.limits.pause("api")
     handle = client.tasks.enqueue(task)
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
     client.tasks.approve(handle.id, by="ann")
     client.tasks.signal("go", 7)
@@ -420,7 +420,7 @@ def test_a_changing_proposal_does_not_keep_a_step_from_being_parked(client: Clie
 
     handle = client.tasks.enqueue("fickle")
 
-    wait_until(lambda: handle.get().state == "scheduled")
+    wait_until(lambda: handle.describe().state == "scheduled")
 
 
 def test_one_of_two_steps_that_wait_for_each_other_fails(client: Client) -> None:
@@ -443,11 +443,11 @@ def test_many_waiting_steps_are_not_replayed_for_each_turn(client: Client) -> No
     """All of them would ask again each time."""
     client.limits.set("api", rate="1/2.5s")
     handle = client.tasks.enqueue("fan_out", {"count": 200})
-    fence = wait_until(lambda: handle.get().fence)
+    fence = wait_until(lambda: handle.describe().fence)
 
     wait_until(lambda: len(called) >= 2)
 
-    assert handle.get().fence == fence
+    assert handle.describe().fence == fence
     handle.cancel()
 
 
@@ -472,9 +472,9 @@ def test_a_cancelled_task_makes_no_call_and_holds_up_nobody(client: Client, task
     waiting = start(client, task, "waiting")
     waiting.cancel()
     parked = start(client, task, "parked", step={"cost": 1000})
-    wait_until(lambda: parked.get().state == "scheduled")
+    wait_until(lambda: parked.describe().state == "scheduled")
     parked.cancel()
-    wait_until(lambda: waiting.get().state == parked.get().state == "cancelled")
+    wait_until(lambda: waiting.describe().state == parked.describe().state == "cancelled")
     last = start(client, task, "last")
 
     gates["held"].set()
@@ -488,7 +488,9 @@ def test_rate_limited_holds_back_the_other_steps(client: Client) -> None:
     client.limits.set("api", quota=YEARLY)
     client.limits.set("own", concurrency=5)
     refused = start(client, "ask", "refused", step={"cost": 300}, limits=["own"])
-    wait_until(lambda: refused.get().state == "scheduled" and client.limits.get("api").paused_ms)
+    wait_until(
+        lambda: refused.describe().state == "scheduled" and client.limits.get("api").paused_ms
+    )
 
     other = start(client, "ask", "other")
 
@@ -547,7 +549,7 @@ def test_waiting_steps_leave_the_limit_before_their_worker_exits(
 
         run_burst(client, agent)
 
-        assert handle.get().state == "succeeded"
+        assert handle.describe().state == "succeeded"
         assert client.limits.get("api").waiting == 0
     # Python would log "Task was destroyed but it is pending!" for each of these.
     assert asyncio.all_tasks(loops.pop()) == set()
@@ -569,7 +571,7 @@ def test_a_step_that_waiting_cannot_help_is_refused(
     handle = client.tasks.enqueue("ask", {"name": "any", "step": {"cost": 101}})
     with pytest.raises(TaskFailed, match=message):
         handle.result(60)
-    assert (handle.get().reason, handle.get().attempt) == ("invalid-limit", 1)
+    assert (handle.describe().reason, handle.describe().attempt) == ("invalid-limit", 1)
 
     client.limits.delete("api")
     client.tasks.retry(handle.id)

@@ -24,7 +24,7 @@ def test_the_lifecycle_of_a_schedule(client: Client) -> None:
     assert (added.change, added.state, added.name) == ("added", "active", "s")
 
     handle = client.schedules.trigger("s")
-    assert (handle.get().queue, handle.get().args) == ("slow", {"n": 1})
+    assert (handle.describe().queue, handle.describe().args) == ("slow", {"n": 1})
     handle.cancel()
 
     (listed,) = client.schedules.list()
@@ -40,7 +40,7 @@ async def test_the_async_client_behaves_the_same(url: str) -> None:
     async with coordq.connect_async(url) as client:
         added = await client.schedules.add("s", "job", {"n": 1}, every=3600)
         handle = await client.schedules.trigger("s")
-        assert (await handle.get()).args == {"n": 1}
+        assert (await handle.describe()).args == {"n": 1}
         (listed,) = await client.schedules.list()
         assert (await client.schedules.get("s")).fired == listed.fired == 1
         assert (await client.schedules.pause("s")).state == "paused"
@@ -128,7 +128,7 @@ def test_a_triggered_run_has_the_delay_of_its_schedule_from_now_on(client: Clien
     """It has no occurrence from which to count."""
     client.schedules.add("s", "job", every=3600, delay=600)
 
-    assert client.schedules.trigger("s").get().state is TaskState.SCHEDULED
+    assert client.schedules.trigger("s").describe().state is TaskState.SCHEDULED
 
 
 def test_a_schedule_leaves_out_the_options_of_its_task_that_it_cannot_have(client: Client) -> None:

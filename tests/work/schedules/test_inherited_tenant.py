@@ -34,7 +34,7 @@ def test_a_schedule_has_the_tenant_of_its_handler_unless_it_names_one(client: Cl
     runs = [client.schedules.trigger(name) for name in "abcde"]
     run_burst(client, agent)
 
-    assert [run.get().spec.tenant for run in runs] == ["acme"] * 2 + ["system"] * 3
+    assert [run.describe().spec.tenant for run in runs] == ["acme"] * 2 + ["system"] * 3
 
 
 def test_a_tenant_does_not_replace_the_schedule_of_another(client: Client) -> None:

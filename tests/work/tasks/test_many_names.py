@@ -58,7 +58,7 @@ def test_shedding_goes_on_in_further_calls(shard: ShardClient, client: Client) -
     rest = sum(result.no_room for result in first)
     client.tasks.enqueue_many([("job", {})] * rest, priority="high", on_full="shed")
 
-    assert {task.get().state for task in lows} == {"failed"}
+    assert {task.describe().state for task in lows} == {"failed"}
     assert (shard.queue().ready, shard.queue().failed) == (450, 200)
 
 
@@ -72,7 +72,7 @@ def test_a_large_task_sheds_small_ones_over_several_calls(
 
     task = client.tasks.enqueue("job", {"text": "x" * (bound // 2)}, on_full="shed")
 
-    assert task.get().state == "ready"
+    assert task.describe().state == "ready"
     assert shard.queue().bytes <= bound
     assert shard.queue().failed > 50
 

@@ -105,7 +105,7 @@ def test_the_start_time_of_an_item_replaces_a_common_delay(client: Client) -> No
 
     [handle] = client.tasks.enqueue_many([("job", {}, {"at": past})], delay="1h")
 
-    assert handle.get().state == "ready"
+    assert handle.describe().state == "ready"
 
 
 def test_the_delay_of_an_item_replaces_a_common_start_time(client: Client) -> None:
@@ -114,7 +114,7 @@ def test_the_delay_of_an_item_replaces_a_common_start_time(client: Client) -> No
 
     [handle] = client.tasks.enqueue_many([("job", {}, {"delay": 0})], at=future)
 
-    assert handle.get().state == "ready"
+    assert handle.describe().state == "ready"
 
 
 def test_a_common_period_applies_to_the_unique_key_of_each_item(client: Client) -> None:

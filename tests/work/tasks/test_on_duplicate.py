@@ -238,7 +238,7 @@ def test_a_task_with_stored_progress_keeps_its_arguments(
 
     second = index.enqueue(client, "new")
 
-    assert first.get().args == {"text": "old"}
+    assert first.describe().args == {"text": "old"}
     assert second.created is (mode != "replace")
 
 

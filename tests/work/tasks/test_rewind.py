@@ -479,11 +479,13 @@ def test_a_failed_node_is_rewound_unless_the_scripts_have_started_another(
     flow.approval("go")  # it keeps the flow from ending
     app.bodies["other"] = lambda ctx: app.step(ctx, "other")
     handle = app.client.flows.run(flow)
-    wait_until(lambda: all(node.ended or node.kind == "approval" for node in handle.get().nodes))
+    wait_until(
+        lambda: all(node.ended or node.kind == "approval" for node in handle.describe().nodes)
+    )
     was_used = bool(app.keys["other"])
 
     with pytest.raises(Conflict, match="has used its outcome") if was_used else nullcontext():
-        app.tasks.retry(handle.get().node("main").id, from_step="first")
+        app.tasks.retry(handle.describe().node("main").id, from_step="first")
 
 
 def test_one_of_several_rewinds_at_once_wins(app: App) -> None:

@@ -102,8 +102,8 @@ def test_a_chosen_uuid_is_that_of_the_task(client: Client) -> None:
     client.tasks.enqueue("own_uuid", id=handle.id)
     after = client.tasks.enqueue("own_uuid", id=(later := new_uuid()), depends_on=chosen)
 
-    assert handle.uuid == again[0].uuid == handle.get().uuid == chosen
-    assert (after.uuid, after.get().state) == (later, "waiting")
+    assert handle.uuid == again[0].uuid == handle.describe().uuid == chosen
+    assert (after.uuid, after.describe().state) == (later, "waiting")
     assert client.tasks.count().count == 2
     with pytest.raises(InvalidInput):
         client.tasks.enqueue("own_uuid", depends_on=uuid4())

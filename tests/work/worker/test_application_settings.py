@@ -28,6 +28,26 @@ agent = coordq.Agent("shop")
 def where() -> str:
     return str(coordq.get_client().engine.address)
 """
+LOGGING_TASKS = """
+import coordq, logging
+agent = coordq.Agent("shop")
+
+@agent.task
+def plain() -> None:
+    logging.getLogger("shop").error("plain")
+
+@agent.task(isolation="process")
+def isolated() -> None:
+    logging.getLogger("shop").error("isolated")
+"""
+LOGGING_SCRIPT = """
+import coordq, logging, sys
+logging.getLogger("shop").addHandler(logging.FileHandler(sys.argv[1]))
+
+if __name__ == "__main__":
+    queues = ["default", "mail"]
+    coordq.run_worker("jobs.py", url={url!r}, queues=queues, burst=True, preload={preload})
+"""
 BOOT_HOOK = """
 class Boot(coordq.Middleware):
     def before_worker_boot(self):
@@ -242,27 +262,49 @@ def test_run_worker_serves_an_agent_until_it_is_stopped(redis_url: str, namespac
     Path("tasks.py").write_text(TASKS.format(setup=""))
     Path("main.py").write_text(
         "import coordq, tasks\n"
-        f"coordq.configure({redis_url!r}, namespace={namespace!r})\n"
-        "coordq.run_worker(tasks.agent, queues={'default': 2, 'mail': 1}, label={'team': 'a'})\n"
-        "print('after the worker')\n"
+        "if __name__ == '__main__':\n"
+        f"  coordq.configure({redis_url!r}, namespace={namespace!r})\n"
+        "  coordq.run_worker(tasks.agent, queues={'default': 2, 'mail': 1}, label={'team': 'a'})\n"
+        "  print('after the worker')\n"
     )
     with Program("main.py") as worker, coordq.connect(redis_url, namespace=namespace) as client:
         assert client.tasks.run("where", wait_timeout=60) == str(client.engine.address)
-        assert "from default, mail" in worker.log()
+        assert "from default, mail\n" in worker.log()
         worker.signal(signal.SIGTERM)
         assert worker.wait() == 0
         assert "after the worker" in worker.log()
 
 
 @pytest.mark.integration
-def test_run_worker_without_a_main_guard_fails_and_says_why() -> None:
+@pytest.mark.parametrize(("script", "preload"), [("tasks.py", False), ("main.py", True)])
+def test_run_worker_without_a_main_guard_fails_and_says_why(script: str, *, preload: bool) -> None:
     """Otherwise each child would start a worker of its own."""
-    Path("tasks.py").write_text(TASKS.format(setup="") + "coordq.run_worker(agent)\n")
+    Path("tasks.py").write_text(TASKS.format(setup=""))
+    Path("main.py").write_text("import coordq\nfrom tasks import agent\n")
+    with Path(script).open("a") as file:
+        file.write(f"coordq.run_worker(agent, preload={preload})\n")
 
-    done = python("tasks.py")
+    done = python(script)
 
     assert done.returncode == 1
     assert 'under `if __name__ == "__main__":`' in done.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("script", "preload"), [("serve.py", False), ("bin/serve", True)])
+def test_the_set_up_of_the_script_of_run_worker_applies_to_tasks(
+    url: str, client: coordq.Client, script: str, *, preload: bool
+) -> None:
+    """The script holds no agent, and reads its arguments. The log names the order of the queues."""
+    Path("bin").mkdir()
+    Path("jobs.py").write_text(LOGGING_TASKS)
+    Path(script).write_text(LOGGING_SCRIPT.format(url=url, preload=preload))
+    client.tasks.enqueue_many([("plain", {}), ("isolated", {})])
+
+    done = python(script, "audit.log")
+
+    assert sorted(Path("audit.log").read_text().split()) == ["isolated", "plain"], done.stderr
+    assert "in strict order (with --queues default:1,mail:1 they take turns)" in done.stderr
 
 
 def test_run_worker_rejects_mistakes_before_it_connects() -> None:
@@ -288,3 +330,23 @@ def test_a_command_says_that_it_ignores_a_dotenv_file() -> None:
 
     assert "does not read .env" in python("-m", "coordq", "list").stderr
     assert ".env" not in python("-m", "coordq", "list", "--url", "embedded://").stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("first_use", ["plan edit p build", "agent register ada", "worker"])
+def test_a_command_says_that_it_has_fallen_back_to_an_unused_redis(first_use: str) -> None:
+    """The application's queue keeps running. A team's first command and later ones are quiet."""
+    Path("tasks.py").write_text(TASKS.format(setup=""))
+    words = ["worker", "tasks.py", "--burst"] if first_use == "worker" else first_use.split()
+
+    def says(*command: str) -> bool:
+        return "No worker has used the private Redis" in python("-m", "coordq", *command).stderr
+
+    with coordq.connect():  # This keeps the embedded server running.
+        assert says("queue", "pause", "mail")
+        if first_use == "worker":
+            assert says("list", "--json")
+            assert not says("show", "0" * 22, "--json")
+            assert not says("list", "--url", "embedded://")
+        assert not says(*words)
+        assert not says("list")

@@ -98,7 +98,7 @@ def test_task_may_not_block(client: Client, name: str, how: str) -> None:
 
     with pytest.raises(TaskFailed, match=r"ctx\.wait_for"):
         handle.result(60)
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
     assert client.tasks.list(name="never-enqueued") == []
 
 

@@ -66,14 +66,14 @@ def test_burst_waits_for_children_but_not_for_approvals_or_delays(
 
     assert burst(tmp_path, redis_url, client) == 0
 
-    assert whole.get().result == 10
-    assert [each.get().state for each in (later, ask)] == ["suspended", "suspended"]
-    assert tomorrow.get().state == "scheduled"
+    assert whole.describe().result == 10
+    assert [each.describe().state for each in (later, ask)] == ["suspended", "suspended"]
+    assert tomorrow.describe().state == "scheduled"
 
     client.tasks.approve(ask.id, by="somebody")
     assert burst(tmp_path, redis_url, client) == 0
-    assert ask.get().state == "succeeded"
-    assert later.get().state == "suspended"
+    assert ask.describe().state == "succeeded"
+    assert later.describe().state == "suspended"
 
 
 @pytest.mark.long
@@ -94,4 +94,4 @@ def test_burst_runs_the_task_of_the_last_worker_that_died(
     with WorkerProcess(tmp_path, redis_url, client.namespace, burst=True, **settings) as worker:
         assert worker.wait() == 0
 
-    assert task.get().state == "succeeded"
+    assert task.describe().state == "succeeded"

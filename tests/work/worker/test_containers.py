@@ -72,11 +72,11 @@ def test_only_the_cause_of_a_killed_container_becomes_a_dead_letter(
                 worker = new_worker(**settings, beat_s=0.3, lease_s=2.0)
         counters = [view.counters for view in client.bus.groups()]
         settled = sum(one["handled"] + one["dead"] for one in counters)
-        return settled == 3 and all(one.get().state.ended for one in tasks)
+        return settled == 3 and all(one.describe().state.ended for one in tasks)
 
     wait_until(all_ended, within=180, what="the end of all work")
 
-    assert [one.id for one in tasks if one.get().state == "failed"] == [
+    assert [one.id for one in tasks if one.describe().state == "failed"] == [
         one.id for one in tasks[: cause == "task"]
     ]
     assert sum(view.counters["dead"] for view in client.bus.groups()) == (cause == "message")

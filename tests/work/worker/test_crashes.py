@@ -83,8 +83,8 @@ def test_task_that_kills_its_workers_becomes_a_dead_letter(
 
     handle = client.tasks.enqueue("deadly")
 
-    wait_until(lambda: handle.get().state == "failed", within=120, what="the third crash")
-    assert handle.get().reason == "poison"
+    wait_until(lambda: handle.describe().state == "failed", within=120, what="the third crash")
+    assert handle.describe().reason == "poison"
     worker.wait_for(f"a crash counted for {handle.id}")
 
 
@@ -101,9 +101,9 @@ def test_tasks_beside_a_deadly_one_succeed(
     wait_until(lambda: len(started(gate)) > 5, what="a start after the first death")
     gate.touch()
 
-    wait_until(lambda: deadly.get().state == "failed", within=120, what="the third crash")
+    wait_until(lambda: deadly.describe().state == "failed", within=120, what="the third crash")
     assert [handle.result(timeout=60) for handle in innocent] == [1] * 5
-    assert max(handle.get().crashes for handle in innocent) < 3
+    assert max(handle.describe().crashes for handle in innocent) < 3
 
 
 def test_handler_that_exits_counts_as_a_crash(
@@ -122,8 +122,8 @@ def test_handler_that_exits_counts_as_a_crash(
 
     handle = client.tasks.enqueue("leave")
 
-    wait_until(lambda: handle.get().state == "failed", within=120, what="the third crash")
-    assert handle.get().reason == "poison"
+    wait_until(lambda: handle.describe().state == "failed", within=120, what="the third crash")
+    assert handle.describe().reason == "poison"
 
 
 # -- the parent dies ------------------------------------------------------------------------------
@@ -139,8 +139,8 @@ def test_orphaned_child_releases_its_claims(
 
     worker.signal(signal.SIGKILL)
 
-    wait_until(lambda: handle.get().state == "ready", what="the task to be back")
-    assert handle.get().attempt == 0
+    wait_until(lambda: handle.describe().state == "ready", what="the task to be back")
+    assert handle.describe().attempt == 0
     assert "released" in events(client, handle.id)
 
 
@@ -268,7 +268,7 @@ def test_handler_that_blocks_past_its_timeout_is_blamed_alone(
     gate.touch()
 
     assert beside.result(timeout=60) == 1
-    assert beside.get().crashes == 0
+    assert beside.describe().crashes == 0
     assert client.history.errors(handle.id)[0].reason == "timeout"
     assert client.history.errors(beside.id)[0].reason == "interrupted"
     client.tasks.cancel(handle.id)
@@ -288,7 +288,7 @@ def test_claim_whose_reply_was_lost_is_released(new_worker: NewWorker, client: C
     name = client.engine.execute(0, "ZRANGE", keys.workers(root), 0, 0)[0].decode()
     request = ClaimRequest(f"{name}/0.0:a", "unseen", 1, "default", " echo ", 600_000)
     client.engine.run(claim(0, request))
-    assert handle.get().state == "running"
+    assert handle.describe().state == "running"
     worker.signal(signal.SIGKILL, pid=child)
 
     assert handle.result(timeout=60) == "x"

@@ -37,8 +37,8 @@ def start(client: Client, name: str, path: Path, args: Any = None, **options: An
 
 
 def ended(handle: Any) -> Any:
-    wait_until(lambda: handle.get().state.ended, within=120, what="the end of the task")
-    return handle.get()
+    wait_until(lambda: handle.describe().state.ended, within=120, what="the end of the task")
+    return handle.describe()
 
 
 def test_a_listener_and_a_task_that_waits_for_healthy_work_finish_beside_a_hang(
@@ -195,8 +195,8 @@ def test_a_stalled_child_gets_no_drain_time(
     worker.signal(signal.SIGTERM)
 
     assert worker.wait() == 0
-    wait_until(lambda: handle.get().state == "ready")
-    assert handle.get().attempt == 0
+    wait_until(lambda: handle.describe().state == "ready")
+    assert handle.describe().attempt == 0
 
 
 def test_every_kind_of_handler_sees_the_drain(
@@ -212,7 +212,7 @@ def test_every_kind_of_handler_sees_the_drain(
     worker.signal(signal.SIGTERM)
 
     assert worker.wait() == 0
-    assert [handle.get().state for handle in handles] == ["succeeded"] * 3
+    assert [handle.describe().state for handle in handles] == ["succeeded"] * 3
 
 
 def test_a_fake_context_drains_when_the_test_says_so() -> None:

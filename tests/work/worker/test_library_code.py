@@ -162,8 +162,8 @@ def test_a_task_ends_only_after_its_thread_of_anyio(
 
     handle = export.enqueue(client)
     with InProcessWorker(client, agent):
-        wait_until(lambda: is_reported() or handle.get().state == "cancelled")
-        state_beside_thread = handle.get().state
+        wait_until(lambda: is_reported() or handle.describe().state == "cancelled")
+        state_beside_thread = handle.describe().state
         may_return.set()
         with pytest.raises(TaskCancelled):
             handle.result(timeout=60)

@@ -53,7 +53,7 @@ def test_queues_are_served_in_order(tmp_path: Path, redis_url: str, client: Clie
     with clerk(tmp_path, redis_url, client.namespace, queues=QUEUES, burst=True) as worker:
         assert worker.wait() == 0
 
-    assert [task.get().result for task in reversed(tasks)] == list(range(len(tasks)))
+    assert [task.describe().result for task in reversed(tasks)] == list(range(len(tasks)))
 
 
 @pytest.mark.long
@@ -66,8 +66,8 @@ def test_priorities_hold_among_many_names(tmp_path: Path, redis_url: str, client
     with clerk(tmp_path, redis_url, client.namespace, names=600, burst=True) as worker:
         assert worker.wait() == 0
 
-    assert urgent.get().result == 0
-    assert {task.get().state for task in normal} == {"succeeded"}
+    assert urgent.describe().result == 0
+    assert {task.describe().state for task in normal} == {"succeeded"}
 
 
 def test_an_idle_worker_is_woken(tmp_path: Path, new_server: Callable[..., Server]) -> None:

@@ -25,7 +25,7 @@ def test_why_counts_the_snoozes_of_a_task(client: Client) -> None:
 
     handle = poll.enqueue(client)
     with InProcessWorker(client, agent):
-        wait_until(lambda: not delays and handle.get().state == "scheduled")
+        wait_until(lambda: not delays and handle.describe().state == "scheduled")
 
     assert client.tasks.why(handle.id).endswith(
         "It was claimed and put back 3 times in a row without using an attempt, most recently "
@@ -44,7 +44,7 @@ def test_why_counts_the_restarts_of_a_task_that_outlasts_its_workers(client: Cli
     handle = export.enqueue(client)
     for _ in range(2):
         with InProcessWorker(client, agent, drain_timeout=0):
-            wait_until(lambda: handle.get().state == "running")
+            wait_until(lambda: handle.describe().state == "running")
 
     assert "2 times in a row" in client.tasks.why(handle.id)
     assert "its worker process was shutting down" in client.tasks.why(handle.id)
@@ -72,7 +72,7 @@ def test_the_count_is_deleted_when_the_task_gets_further(client: Client, end: st
         handle.cancel()
     run_burst(client, agent)
 
-    assert handle.get().state == end
+    assert handle.describe().state == end
     assert client.engine.execute(0, "KEYS", f"*put-backs:{handle.id}") == []
 
 

@@ -122,7 +122,7 @@ def test_outage_longer_than_a_lease_cancels_tasks_but_loses_none(
     gate.touch()
 
     assert handle.result(timeout=60) == 1, "no attempt was spent"
-    assert handle.get().crashes == 0, "no crash was counted"
+    assert handle.describe().crashes == 0, "no crash was counted"
 
 
 def test_worker_can_be_stopped_during_an_outage(server: Server, new_worker: NewWorker) -> None:

@@ -60,7 +60,7 @@ def run_without_replay(client: Client, expected: Any, **options: Any) -> TaskHan
 
 def suspended_job(client: Client, **options: Any) -> TaskHandle[Any]:
     handle = client.tasks.enqueue("job", **options)
-    wait_until(lambda: handle.get().state == "suspended")
+    wait_until(lambda: handle.describe().state == "suspended")
     return handle
 
 
@@ -124,7 +124,7 @@ def test_a_run_goes_on_without_a_replay(client: Client, body: Body, expected: An
     """With one slot and a limit of one, its children could not run if it held either."""
     client.limits.set("queue:default", concurrency=1)
     with caching_worker(client, agent_with(body), concurrency=1):
-        assert run_without_replay(client, expected).get().attempt == 1
+        assert run_without_replay(client, expected).describe().attempt == 1
 
 
 @pytest.fixture
@@ -257,7 +257,7 @@ def test_a_watchdog_ends_the_wait_of_a_cached_run(client: Client, guarded_wait: 
         handle = suspended_job(client)
         client.tasks.run("pass_deadline")
 
-        assert (handle.result(60), handle.get().attempt) == ("gave up", 1)
+        assert (handle.result(60), handle.describe().attempt) == ("gave up", 1)
 
 
 def test_a_step_is_retried_in_memory(client: Client) -> None:
@@ -318,7 +318,7 @@ def test_a_busy_worker_ends_the_run_and_leaves_its_task_to_another(client: Clien
     with caching_worker(client, agent, concurrency=1, drain_timeout=0):
         handle = suspended_job(client)
         blocker = client.tasks.enqueue("endless")
-        wait_until(lambda: blocker.get().state == "running")
+        wait_until(lambda: blocker.describe().state == "running")
         with InProcessWorker(client, agent):
             client.tasks.signal(handle.id, "go")
 
@@ -381,11 +381,11 @@ def test_a_cancel_runs_the_first_step_of_a_task_if_it_cleans_up(
         handle = suspended_job(client)
         if not is_evicted:
             handle.cancel()
-            wait_until(lambda: handle.get().state == "cancelled")
+            wait_until(lambda: handle.describe().state == "cancelled")
     if is_evicted:
         handle.cancel()
         with InProcessWorker(client, agent_with(body)):
-            wait_until(lambda: handle.get().state == "cancelled")
+            wait_until(lambda: handle.describe().state == "cancelled")
 
     assert released == ["sandbox"]
 
@@ -398,7 +398,7 @@ def test_a_forced_cancel_and_a_drain_evict(client: Client) -> None:
         cancelled.cancel(force=True)
         wait_until(lambda: exits[cancelled.id])
 
-    assert (exits[drained.id], drained.get().state) == (1, "suspended")
+    assert (exits[drained.id], drained.describe().state) == (1, "suspended")
 
 
 def test_an_old_run_is_evicted(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -590,10 +590,10 @@ def test_a_handler_that_has_ended_while_it_was_cached_is_replayed(client: Client
 
     with caching_worker(client, agent):
         handle = client.tasks.enqueue("job")
-        wait_until(lambda: handle.get().state in {"suspended", "succeeded"})
+        wait_until(lambda: handle.describe().state in {"suspended", "succeeded"})
         client.tasks.run("wake")
 
-        assert (handle.result(60), handle.get().crashes) == ("go", 0)
+        assert (handle.result(60), handle.describe().crashes) == ("go", 0)
 
 
 def test_the_worker_for_tests_always_replays(client: Client) -> None:

@@ -34,7 +34,7 @@ def test_sigterm_lets_running_tasks_finish(
 
     assert worker.wait() == 0
     assert [handle.result(timeout=60) for handle in running] == [1, 1]
-    assert later.get().state == "ready", "a draining worker claims nothing"
+    assert later.describe().state == "ready", "a draining worker claims nothing"
 
 
 def test_draining_worker_keeps_its_leases(
@@ -68,7 +68,11 @@ def test_second_sigterm_releases_running_tasks(
     worker.signal(signal.SIGTERM)
 
     assert worker.wait() == 0
-    assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
+    assert (handle.describe().state, handle.describe().attempt, handle.describe().crashes) == (
+        "ready",
+        0,
+        0,
+    )
 
 
 def test_drain_timeout_releases_running_tasks(
@@ -82,7 +86,7 @@ def test_drain_timeout_releases_running_tasks(
     worker.signal(signal.SIGTERM)
 
     assert worker.wait() == 0
-    assert (handle.get().state, handle.get().attempt) == ("ready", 0)
+    assert (handle.describe().state, handle.describe().attempt) == ("ready", 0)
 
 
 def test_blocked_thread_does_not_keep_the_worker_from_ending(
@@ -100,7 +104,7 @@ def test_blocked_thread_does_not_keep_the_worker_from_ending(
     assert worker.wait() == 0
     assert "Interrupting 1 task" in worker.log()
     assert "is stuck" not in worker.log()
-    assert (handle.get().state, handle.get().attempt) == ("ready", 0)
+    assert (handle.describe().state, handle.describe().attempt) == ("ready", 0)
 
 
 def test_sigquit_ends_everything_at_once(new_worker: NewWorker, client: Client, gate: Path) -> None:
@@ -112,7 +116,11 @@ def test_sigquit_ends_everything_at_once(new_worker: NewWorker, client: Client, 
     worker.signal(signal.SIGQUIT)
 
     assert worker.wait() == 1, "it was forced"
-    assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
+    assert (handle.describe().state, handle.describe().attempt, handle.describe().crashes) == (
+        "ready",
+        0,
+        0,
+    )
 
 
 def test_ctrl_c_in_a_terminal_drains(new_worker: NewWorker, client: Client, gate: Path) -> None:

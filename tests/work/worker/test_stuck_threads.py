@@ -111,13 +111,13 @@ def test_a_cancelled_task_keeps_its_slot_until_its_thread_returns(
             for task in tasks:
                 wait_until_stuck(client, task.id)
 
-            assert later.get().state == "ready"
+            assert later.describe().state == "ready"
             assert not blocker.dependency_is_closed
             assert "It keeps its slot" in caplog.text
 
             blocker.go.set()
             later.result(60)
-            wait_until(lambda: all(task.get().state == "cancelled" for task in tasks))
+            wait_until(lambda: all(task.describe().state == "cancelled" for task in tasks))
 
     assert blocker.dependency_is_closed
 
@@ -157,7 +157,7 @@ def test_a_limit_is_held_until_the_process_of_a_hung_thread_has_ended(
     ((pid, _),) = wait_until(lambda: started(path), what="the start")
 
     assert client.tasks.enqueue("is_alive", {"pid": pid}, limits=["account"]).result(60) is False
-    task = hung.get()
+    task = hung.describe()
     assert (task.state, task.reason, task.attempt, task.crashes) == ("failed", "timeout", 1, 0)
 
 
@@ -239,7 +239,7 @@ def test_a_shutdown_runs_the_finally_block_of_a_sync_task(
 
     assert worker.wait() == 0
     assert path.with_suffix(".finally").exists()
-    assert (handle.get().state, handle.get().attempt) == ("ready", 0)
+    assert (handle.describe().state, handle.describe().attempt) == ("ready", 0)
 
 
 def test_a_successor_does_not_use_the_slot_of_a_recycled_child(
@@ -272,10 +272,10 @@ def test_a_stuck_task_is_not_blamed_when_another_one_blocks_the_loop(
 
     gate.touch()
     blocking.result(60)
-    wait_until(lambda: hung.get().state == "failed")
+    wait_until(lambda: hung.describe().state == "failed")
 
     assert len(started(gate)) == 1
-    assert (hung.get().reason, hung.get().crashes) == ("timeout", 0)
+    assert (hung.describe().reason, hung.describe().crashes) == ("timeout", 0)
 
 
 def test_a_task_does_not_time_out_while_it_waits_for_a_thread(
@@ -312,5 +312,5 @@ def test_an_async_handler_that_swallows_every_cancellation_ends_with_its_process
 
     client.tasks.enqueue("time_left").result(90)
 
-    task = polling.get()
+    task = polling.describe()
     assert (task.state, task.reason, task.crashes) == ("failed", "timeout", 0)

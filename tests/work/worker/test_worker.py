@@ -152,7 +152,7 @@ def test_running_task_can_be_cancelled(
 
     client.tasks.cancel(handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled", what="the end")
+    wait_until(lambda: handle.describe().state == "cancelled", what="the end")
 
 
 def test_cancel_that_missed_the_inbox_arrives_with_a_heartbeat(
@@ -165,7 +165,7 @@ def test_cancel_that_missed_the_inbox_arrives_with_a_heartbeat(
 
     client.engine.execute(0, "SADD", keys.cancels(keys.root(client.namespace, 0)), handle.id)
 
-    wait_until(lambda: handle.get().state == "cancelled", what="the end")
+    wait_until(lambda: handle.describe().state == "cancelled", what="the end")
 
 
 def test_log_lines_of_a_task_are_complete_when_it_has_ended(
@@ -235,7 +235,7 @@ def test_burst_worker_ends_when_no_task_is_left(
     code = worker.start().wait()
 
     assert code == 0
-    assert all(handle.get().state == "succeeded" for handle in handles)
+    assert all(handle.describe().state == "succeeded" for handle in handles)
 
 
 def test_burst_worker_waits_for_tasks_that_its_tasks_enqueue(
@@ -314,7 +314,7 @@ async def job(ctx: coordq.Context) -> None:
     handle = begin(client, job)
     client.tasks.approve(handle.id)
     worker = new_worker(reload=True, release="dev")
-    wait_until(lambda: handle.get().held)
+    wait_until(lambda: handle.describe().held)
 
     worker.file.write_text(code.replace("KEY", "'refund'"))
 
@@ -505,5 +505,5 @@ def test_a_total_timeout_stops_a_task_that_fills_the_last_slot(
 
     handle = client.tasks.enqueue("gated", {"path": str(gate)}, total_timeout=0.5)
 
-    wait_until(lambda: handle.get().state == "failed", what="the end of the task")
-    assert handle.get().reason == "deadline"
+    wait_until(lambda: handle.describe().state == "failed", what="the end of the task")
+    assert handle.describe().reason == "deadline"

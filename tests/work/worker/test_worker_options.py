@@ -125,7 +125,7 @@ async def test_a_burst_runs_the_limited_tasks_of_every_shard(sharded_url: str) -
         async with worker_of(client, agent, burst=True, concurrency=1) as worker:
             assert await worker.exit_code == 0
 
-        assert {handle.get().state for handle in handles} == {"succeeded"}
+        assert {handle.describe().state for handle in handles} == {"succeeded"}
 
 
 async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_parent(
@@ -153,15 +153,15 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
             await wait_until_async(lambda: len(started) == 2)
 
             pool.confirm(1, 0)
-            await wait_until_async(lambda: cut_off.get().state == "ready")
+            await wait_until_async(lambda: cut_off.describe().state == "ready")
             later = hold.options(id=new_id(0)).enqueue(client)
             await wait_until_async(lambda: later.id in started)
 
-            states = [handle.get().state for handle in (reached, cut_off)]
+            states = [handle.describe().state for handle in (reached, cut_off)]
             pool.stop()
             await pool.wait_until_released(60)
 
-        assert (states, len(started), cut_off.get().attempt) == (["running", "ready"], 3, 0)
+        assert (states, len(started), cut_off.describe().attempt) == (["running", "ready"], 3, 0)
         assert caplog.text.count("no heartbeat was answered") == 1
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base.durations import format_duration
-from coordq.base.wording import pluralize
+from coordq.base.wording import did_you_mean, pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE
@@ -48,7 +48,12 @@ def queue_show(cli: GlobalOptions, *, name: str) -> None:
 @click.argument("name")
 def queue_pause(cli: GlobalOptions, *, name: str) -> None:
     """Stop starting tasks from a queue; running tasks continue."""
+    known = [queue.name for queue in cli.client.queues.list()]
+    served = {one for worker in cli.client.workers.list() for one in worker.info.get("queues", ())}
     queue = cli.client.queues.pause(name)
+    if name not in {*known, *served}:
+        hint = did_you_mean(name, {*known, *served}) or "."
+        print_text(f"coordq: No task or worker has used a queue {name!r}{hint}", err=True)
     cli.print(queue, f"queue {name} is paused; running tasks continue")
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sys
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import click
@@ -28,8 +30,9 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
             coordq.run_worker(agent, concurrency=32, queues=["mail", "default"])
 
     The worker handles SIGTERM and Ctrl-C, so call this function from the main thread. Tasks run in
-    child processes, which import the targets themselves. The worker connects to the same Redis as
-    `delay`, unless you pass `url` or `namespace`.
+    child processes, which import the calling script and the targets themselves, so the script's
+    set-up outside the guard applies to the tasks. The worker connects to the same Redis as `delay`,
+    unless you pass `url` or `namespace`.
 
     Args:
         *targets: Agents, or the files, folders and modules that define them. An agent must be a
@@ -55,6 +58,7 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
     defaults = default_client.connect_defaults()
     names = ("url", "namespace", "consensus")
     exported = {name.upper(): defaults[name] for name in names if defaults.get(name)}
+    exported["WORKER_SCRIPT"] = _calling_script()
     settings.drop_service_addresses()
     try:
         with settings.for_children(exported):
@@ -80,6 +84,18 @@ def _check_caller() -> None:
             "run_worker() needs the main thread, without a running event loop. Start the worker as "
             "a process of its own, or use coordq.testing.InProcessWorker in a test."
         )
+
+
+def _calling_script() -> str:
+    """Returns the program's script and arguments as JSON, or "" if children must not import it."""
+    script = Path(getattr(sys.modules["__main__"], "__file__", ""))
+    # A tool that is run with `python -m` often has no guard, and has no set-up of the application.
+    is_tool = script.name == "__main__.py" and any(
+        one.endswith("-packages") for one in script.parts
+    )
+    if is_tool or not script.is_file():
+        return ""
+    return json.dumps([str(script.resolve()), *sys.argv[1:]])
 
 
 def _find_option(command: click.Command, name: str) -> click.Option:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
@@ -47,6 +47,7 @@ from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
@@ -99,7 +100,7 @@ CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
 
 
-class TaskHandle(Generic[R]):
+class TaskHandle(ExplainsCeleryNames, Generic[R]):
     """A reference to an enqueued task, used to wait for, inspect or cancel it."""
 
     __slots__ = ("_tasks", "created", "id")
@@ -138,9 +139,8 @@ class TaskHandle(Generic[R]):
         """Yields the task's output until the task ends. See `client.tasks.stream`."""
         return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
 
-    def get(self, *args: Never, **kwargs: Never) -> Task:
+    def describe(self) -> Task:
         """Returns a snapshot of the task without waiting for it to end. Raises TaskNotFound."""
-        arguments.reject_for_get(args, kwargs)
         return self._tasks.get(self.id)
 
     def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:

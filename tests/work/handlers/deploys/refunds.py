@@ -53,7 +53,7 @@ def held_refund(client: Client, **options: Any) -> TaskHandle[Any]:
     """Returns a task that is held at a rejection."""
     handle = client.tasks.enqueue("job", **options)
     hold_all(client)
-    assert handle.get().held
+    assert handle.describe().held
     return handle
 
 

@@ -20,7 +20,7 @@ def release(handler: Callable[..., Any], **options: Any) -> Agent:
 def run(client: Client, handle: TaskHandle[Any], handler: Callable[..., Any]) -> Task:
     """Starts a new worker with a version of the handler, and returns the task once that is idle."""
     run_burst(client, release(handler))
-    return handle.get()
+    return handle.describe()
 
 
 def begin(client: Client, handler: Callable[..., Any], **options: Any) -> TaskHandle[Any]:

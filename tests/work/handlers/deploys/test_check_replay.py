@@ -311,7 +311,7 @@ def test_a_validation_is_no_part_of_the_handler(client: Client) -> None:
     check_replay(client.tasks.journal(handle.id), agent)
 
     run_burst(client, agent, reviewer)
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
     check_replay(client.tasks.journal(handle.id), agent)
 
 
@@ -330,7 +330,7 @@ def test_secrets_are_masked_in_step_keys_and_result_keys(client: Client) -> None
     handle = client.tasks.enqueue("job", {"login": SecretStr("hunter22")})
     run_burst(client, agent)
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
     journal = client.tasks.journal(handle.id)
     assert "hunter22" not in str(journal.to_json())
     check_replay(journal, agent)

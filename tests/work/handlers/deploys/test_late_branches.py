@@ -164,9 +164,9 @@ def test_a_replay_waits_for_a_semaphore_that_another_task_holds(
         client.tasks.enqueue("job", {"is_other": True})
         wait_until(is_taken.is_set)
         client.tasks.approve(handle.id)
-        wait_until(lambda: (task := handle.get()).held or task.state.ended)
+        wait_until(lambda: (task := handle.describe()).held or task.state.ended)
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_no_thread_starts_a_step_while_a_result_may_not_fit(client: Client) -> None:
@@ -226,11 +226,11 @@ def test_the_wait_for_a_removed_branch_outlasts_the_timeout(
         handle = begin(client, old)
         client.tasks.approve(handle.id)
         run_burst(client, release(new, timeout=timeout, max_attempts=1))
-        if hangs or handle.get().held:
+        if hangs or handle.describe().held:
             break
 
     if hangs:
-        assert handle.get().reason == "timeout"
+        assert handle.describe().reason == "timeout"
     else:
-        assert "the step 'hotel' next" in problem_of(handle.get())
+        assert "the step 'hotel' next" in problem_of(handle.describe())
         assert not released

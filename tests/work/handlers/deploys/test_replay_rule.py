@@ -299,7 +299,7 @@ def test_a_step_without_an_outcome_counts(client: Client, *, has_inner_step: boo
     with InProcessWorker(client, release(version("issue #1/pay"))):
         wait_until(lambda: attempts)
     with InProcessWorker(client, release(version("charge"))):
-        wait_until(lambda: handle.get().held)
+        wait_until(lambda: handle.describe().held)
 
     assert run(client, handle, version("issue #1/pay!")).state == "succeeded"
     assert attempts == ["issue #1/pay", "issue #1/pay!"]
@@ -433,7 +433,7 @@ def test_calls_that_answer_an_outside_error_are_optional(client: Client) -> None
     client.tasks.reject(handles[1].id)
 
     assert "rejected" in problem_of(run(client, handles[1], handler))
-    assert handles[0].get().state == "succeeded"
+    assert handles[0].describe().state == "succeeded"
 
 
 def test_an_outside_error_during_a_replay_holds_the_task_only_for_a_while(client: Client) -> None:
@@ -522,7 +522,7 @@ def test_patched_keeps_the_old_path_for_tasks_that_have_passed_it(
     client.tasks.approve(before.id)
 
     assert run(client, before, new).result == [True, True]
-    assert past.get().result == [False, False]
+    assert past.describe().result == [False, False]
     client.tasks.approve(last.id)
     without_patch = following("approval:first step:review approval:second", [])
     assert run(client, last, without_patch).state == "succeeded"
@@ -573,7 +573,7 @@ def test_patched_looks_at_its_own_branch(client: Client, keys: str, *, expected:
         client.tasks.approve(handle.id, key=key)
         run(client, handle, handler)
 
-    assert handle.get().result == [expected, None]
+    assert handle.describe().result == [expected, None]
 
 
 async def test_patched_is_true_in_a_unit_test_and_refuses_mistakes() -> None:

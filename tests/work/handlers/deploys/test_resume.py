@@ -42,11 +42,11 @@ def test_a_resume_shows_what_it_passes_over_and_is_recorded(client: Client, shel
 
     assert shell("resume", handle.id, "--dry-run").stdout.splitlines() == shown
     assert "add --yes" in shell("resume", handle.id).stderr
-    assert handle.get().held
+    assert handle.describe().held
     done = shell("resume", handle.id, "--yes", "--by", "eve")
 
     assert done.stdout.splitlines() == [*shown, f"{handle.id}\tready"]
-    assert (client.stats().held, handle.get().error) == (0, None)
+    assert (client.stats().held, handle.describe().error) == (0, None)
     assert run(client, handle, paying).result == "paid without asking"
     (record,) = client.tasks.resumes(handle.id)
     assert (record.by, record.summary.splitlines()) == ("eve", shown)
@@ -263,5 +263,5 @@ def test_resumes_that_race_with_each_other_and_with_workers_count_once(client: C
 
     assert sum(operator.result() for operator in operators) + late == len(handles)
     assert {len(client.tasks.resumes(handle.id)) for handle in handles} == {1}
-    assert {handle.get().state for handle in handles} == {"succeeded"}
+    assert {handle.describe().state for handle in handles} == {"succeeded"}
     ShardClient(client.engine).audit()

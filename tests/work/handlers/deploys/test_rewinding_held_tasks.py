@@ -67,7 +67,7 @@ def test_all_held_tasks_of_a_name_are_rewound(client: Client, shell: Shell) -> N
 
     ShardClient(client.engine).audit()
     run_burst(client, release(paying))
-    assert {handle.get().result for handle in handles} == {"paid without asking"}
+    assert {handle.describe().result for handle in handles} == {"paid without asking"}
     assert shell("retry", "--name", "job").exit_code == 2
 
 
@@ -103,7 +103,7 @@ def test_the_flow_of_a_held_node_goes_on_without_its_dropped_child(client: Clien
     client.tasks.retry(node.id, from_step="check")
     run_burst(client, release(paying))
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_a_try_while_its_children_stop_does_not_spoil_a_rewind(client: Client) -> None:

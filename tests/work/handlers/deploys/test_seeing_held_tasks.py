@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 def test_each_view_says_what_did_not_fit(client: Client, shell: Shell) -> None:
     """None of them shows an ordinary task that is due in a year."""
     handle = held_refund(client, total_timeout="2h")
-    task = handle.get()
+    task = handle.describe()
     assert task.error is not None
     code = f"release {task.error['release']}"
 
@@ -53,7 +53,7 @@ def test_each_view_says_what_did_not_fit(client: Client, shell: Shell) -> None:
 
 def test_a_caller_over_the_network_does_not_learn_the_problem(client: Client) -> None:
     """It names steps and people."""
-    error = public_task_error(held_refund(client).get())
+    error = public_task_error(held_refund(client).describe())
 
     assert error is not None
     assert error.message.startswith("The task is held (journal-mismatch). The server's log has")

@@ -78,11 +78,11 @@ def test_a_burst_tries_all_pages_of_held_tasks(
         for handle in handles:
             client.tasks.approve(handle.id)
         run_burst(client, release(counting([])))
-        assert all(handle.get().held for handle in handles)
+        assert all(handle.describe().held for handle in handles)
 
         run_burst(client, release(old))
 
-        assert [handle.get().result for handle in handles] == ["paid"] * 7
+        assert [handle.describe().result for handle in handles] == ["paid"] * 7
 
 
 def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[..., Server]) -> None:
@@ -102,14 +102,14 @@ def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[...
 def test_a_worker_leaves_alone_the_held_tasks_that_it_does_not_serve(client: Client) -> None:
     """Neither those of other queues, nor those with other names."""
     handle = hold_one(client)
-    version = handle.get().version
+    version = handle.describe().version
     other = Agent("other")
     other.task(old)
 
     run_burst(client, other)
     run_burst(client, release(old), queues=["mail"])
 
-    assert handle.get().version == version
+    assert handle.describe().version == version
 
 
 def test_a_worker_that_cannot_read_the_arguments_makes_no_dead_letter(client: Client) -> None:
@@ -179,7 +179,7 @@ def test_a_worker_whose_replay_times_out_makes_no_dead_letter(client: Client) ->
 
     run_burst(client, release(hangs, timeout=0.01, max_attempts=1))
 
-    assert (handle.get().held, deleted) == (True, [])
+    assert (handle.describe().held, deleted) == (True, [])
     assert run(client, handle, old).result == "paid"
 
 
@@ -280,10 +280,10 @@ def test_a_live_worker_finishes_what_another_has_held(client: Client) -> None:
     handle = begin(client, old)
     with InProcessWorker(client, busy_old, concurrency=1):
         blocker = client.tasks.enqueue("occupy")
-        wait_until(lambda: blocker.get().state == "running")
+        wait_until(lambda: blocker.describe().state == "running")
         with InProcessWorker(client, release(counting(starts))):
             client.tasks.approve(handle.id)
-            wait_until(lambda: handle.get().held)
+            wait_until(lambda: handle.describe().held)
             is_free = True
             assert handle.result(timeout=60) == "paid"
 

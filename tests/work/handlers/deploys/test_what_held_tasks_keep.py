@@ -53,11 +53,13 @@ def test_it_keeps_its_unique_key(client: Client) -> None:
     run_burst(client, release(paying))
 
     assert [mode for mode in modes if later[mode].id == held[mode].id] == ["return", "replace"]
-    assert [(one.get().held, one.get().args) for one in held.values()] == [(True, {})] * len(modes)
-    assert later["keep-last"].get().state == "ready"
+    assert [(one.describe().held, one.describe().args) for one in held.values()] == [
+        (True, {})
+    ] * len(modes)
+    assert later["keep-last"].describe().state == "ready"
     assert_audit_finds_nothing(client)
     run_burst(client, release(asking))
-    assert {one.get().result for one in held.values()} == {"paid"}
+    assert {one.describe().result for one in held.values()} == {"paid"}
 
 
 def test_it_keeps_its_ordered_key(client: Client) -> None:
@@ -71,8 +73,8 @@ def test_it_keeps_its_ordered_key(client: Client) -> None:
     assert_audit_finds_nothing(client)
     client.tasks.resume(first.id)
 
-    assert run(client, second, paying).state == first.get().state == "succeeded"
-    assert first.get().since_ms <= second.get().since_ms
+    assert run(client, second, paying).state == first.describe().state == "succeeded"
+    assert first.describe().since_ms <= second.describe().since_ms
 
 
 def test_it_keeps_its_children_and_its_parent_goes_on_waiting(client: Client) -> None:
@@ -94,11 +96,11 @@ def test_it_keeps_its_children_and_its_parent_goes_on_waiting(client: Client) ->
     run_burst(client, family, release(paying))
 
     (child,) = client.tasks.list(name="child")
-    assert (top.get().state, client.stats().held, child.state) == ("suspended", 1, "ready")
+    assert (top.describe().state, client.stats().held, child.state) == ("suspended", 1, "ready")
     assert_audit_finds_nothing(client)
     finish_task(client, claim_task(client, "child", shard=shard_of(child.id)), "succeeded", 42)
     run_burst(client, family, release(old))
-    assert top.get().result == 42
+    assert top.describe().result == 42
 
 
 def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: Client) -> None:
@@ -110,7 +112,7 @@ def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: C
     client.queues.set("default", max_backlog=1)
     timers = ("ZMSCORE", shard.key("due"), f"x{handle.id}", f"y{handle.id}")
     before = shard.execute(*timers)
-    error = handle.get().error
+    error = handle.describe().error
 
     for _ in range(2):
         task = client.tasks.retry(handle.id)
@@ -140,16 +142,16 @@ def test_a_try_and_a_clean_up_wait_for_a_permit(
     handle = held_refund(client, limits=limits) if is_held else begin(client, asking, limits=limits)
     blocker = client.tasks.enqueue("occupy", limits=limits)
     with InProcessWorker(client, other, drain_timeout=0):
-        wait_until(lambda: blocker.get().state == "running")
+        wait_until(lambda: blocker.describe().state == "running")
         if not is_held:
             handle.cancel()
         assert run(client, handle, asking).state == "ready"
 
         blocker.cancel()
         with InProcessWorker(client, release(asking)):
-            wait_until(lambda: handle.get().state.ended)
+            wait_until(lambda: handle.describe().state.ended)
 
-    assert "not cleaned up" not in str(handle.get().error)
+    assert "not cleaned up" not in str(handle.describe().error)
 
 
 @pytest.mark.parametrize("on_conflict", ["skip", "cancel-oldest", "cancel-newest"])
@@ -164,18 +166,18 @@ def test_a_task_that_wakes_waits_for_a_permit(client: Client, on_conflict: Any) 
 
     handle = client.tasks.enqueue("job")
     with InProcessWorker(client, other, release(asking), drain_timeout=0):
-        wait_until(lambda: handle.get().state == "suspended")
+        wait_until(lambda: handle.describe().state == "suspended")
         blocker = client.tasks.enqueue("occupy")
-        wait_until(lambda: blocker.get().state == "running")
+        wait_until(lambda: blocker.describe().state == "running")
         client.tasks.approve(handle.id)
         if on_conflict == "cancel-oldest":  # or its result would overwrite the newer one
-            wait_until(lambda: handle.get().cancel_requested)
+            wait_until(lambda: handle.describe().cancel_requested)
             blocker.cancel()  # the clean-up needs its permit
-            wait_until(lambda: handle.get().state == "cancelled")
-            assert "not cleaned up" not in str(handle.get().error)
+            wait_until(lambda: handle.describe().state == "cancelled")
+            assert "not cleaned up" not in str(handle.describe().error)
             return
         wait_until(lambda: client.limits.get("queue:default").waiting)
-        assert blocker.get().state == "running"
+        assert blocker.describe().state == "running"
 
         blocker.cancel()
         assert handle.result(60) == "paid"
@@ -215,7 +217,7 @@ def test_the_timeout_of_an_isolated_try_counts_only_after_the_replay(
 
     run_burst(client, *load([str(file)]))
 
-    assert format_state(handle.get()) == state
+    assert format_state(handle.describe()) == state
 
 
 @pytest.mark.parametrize("client", [3], indirect=True)
@@ -246,10 +248,10 @@ def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> Non
     with InProcessWorker(client, other):
         ShardClient(client.engine, 1).release(wait_until(claim)[0], reason="crash")
         client.tasks.enqueue("newer", id=new_id(0))
-        wait_until(lambda: handle.get().cancel_requested or handle.get().state.ended)
+        wait_until(lambda: handle.describe().cancel_requested or handle.describe().state.ended)
 
         with InProcessWorker(client, release(with_sandbox)):
-            wait_until(lambda: handle.get().state == "cancelled")
+            wait_until(lambda: handle.describe().state == "cancelled")
 
     assert deleted == ["sandbox"]
 

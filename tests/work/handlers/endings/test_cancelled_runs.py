@@ -123,7 +123,7 @@ def test_a_saga_whose_last_answer_came_before_the_stop_succeeds(client: Client, 
         test_clean_up_steps.pass_time_limit(client, handle.id)
     run_burst(client, agent)
 
-    assert (handle.get().state, handle.get().result) == ("succeeded", "booked")
+    assert (handle.describe().state, handle.describe().result) == ("succeeded", "booked")
     assert (keys_of_steps(client, handle.id), counter.cancels) == (["book"], 0)
     ShardClient(client.engine).audit()
 
@@ -146,7 +146,7 @@ def test_a_replay_that_swallows_the_cancel_of_a_new_round_is_cancelled(client: C
     handle.cancel()
     run_burst(client, agent)
 
-    assert handle.get().state == "cancelled"
+    assert handle.describe().state == "cancelled"
     assert keys_of_steps(client, handle.id) == ["book", "release"]
 
 
@@ -194,7 +194,7 @@ def test_a_branch_of_any_kind_cleans_up(branch: Any) -> None:
 
     with InlineRunner(raise_errors=False) as runner:
         for fails, state in [(True, "failed"), (False, "cancelled")]:
-            task = trip.delay(fails).get()
+            task = trip.delay(fails).describe()
             assert (task.state, task.attempt) == (state, 1)
             assert keys_of_steps(runner.client, task.id) == ["book", "release"]
 
@@ -212,7 +212,7 @@ def test_a_branch_that_outlives_an_except_block_is_no_clean_up() -> None:
         await later
 
     with InlineRunner(raise_errors=False):
-        assert trip.delay().get().reason == "budget-exceeded"
+        assert trip.delay().describe().reason == "budget-exceeded"
 
 
 def test_a_thread_cleans_up_after_a_cancel(client: Client) -> None:
@@ -345,7 +345,7 @@ def test_a_forced_cancel_ends_the_wait_for_a_clean_up(
     else:
         assert client.tasks.cancel_many(queue="default", force=True) == 1
 
-    assert handle.get().state == "cancelled"
+    assert handle.describe().state == "cancelled"
 
 
 def test_a_task_of_django_is_not_replayed(client: Client) -> None:

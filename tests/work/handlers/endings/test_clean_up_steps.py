@@ -41,8 +41,8 @@ def log(tmp_path: Path) -> str:
 
 
 def reach(handle: Any, state: str) -> Any:
-    wait_until(lambda: handle.get().state == state, what=state)
-    return handle.get()
+    wait_until(lambda: handle.describe().state == state, what=state)
+    return handle.describe()
 
 
 def start(client: Client, name: str, log: str, how: str, **args: Any) -> Any:
@@ -381,7 +381,7 @@ def test_a_purged_task_says_that_it_has_not_cleaned_up(client: Client, log: str)
 
     client.queues.purge("default")
 
-    assert "it has not cleaned up" in handle.get().error["message"]
+    assert "it has not cleaned up" in handle.describe().error["message"]
     assert reach(plain, "cancelled").error["message"] == "its queue was purged"
 
 
@@ -420,7 +420,7 @@ def test_the_exit_of_a_with_block_may_exceed_the_budget_for_a_while(
             await ctx.step("ask", ctx.spend, 10)
 
     with InlineRunner(raise_errors=False):
-        assert run.delay().get().state == state
+        assert run.delay().describe().state == state
 
 
 def test_a_step_inside_an_ordinary_step_may_not_exceed_the_budget() -> None:
@@ -435,4 +435,4 @@ def test_a_step_inside_an_ordinary_step_may_not_exceed_the_budget() -> None:
         await ctx.step("outer", twice)
 
     with InlineRunner(raise_errors=False):
-        assert run.delay().get().reason == "budget-exceeded"
+        assert run.delay().describe().reason == "budget-exceeded"

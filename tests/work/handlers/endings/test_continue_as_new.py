@@ -133,7 +133,7 @@ def test_a_repeated_outcome_has_one_effect_and_a_cancel_wins(client: Client) -> 
             handle.cancel()
         call = finish(0, [TaskOutcome("continue", claim.id, claim.fence, b'{"value":2}')])
         assert [client.engine.run(call).statuses for _ in range(2)] == [("ok",), ("duplicate",)]
-        assert (handle.get().state, handle.get().args) == (state, {"value": 2})
+        assert (handle.describe().state, handle.describe().args) == (state, {"value": 2})
 
 
 @pytest.mark.parametrize("shards", [1, pytest.param(3, marks=pytest.mark.integration)])
@@ -163,7 +163,7 @@ def test_nothing_grows_and_unfinished_children_stay_attached(url: str, shards: i
 
     with coordq.connect(f"{url}&shards={shards}") as client, InProcessWorker(client, own, agent):
         handle = run.enqueue(client, 0)
-        wait_until(lambda: (handle.get().args or {})["number"] == rounds)
+        wait_until(lambda: (handle.describe().args or {})["number"] == rounds)
         wait_until(lambda: size("LLEN", "needs:") < rounds * 0.75)
         assert size("HLEN", "spawned:") + size("HLEN", "budget:") < rounds / 2
         budget = f"{keys.root(client.namespace, shard_of(handle.id))}budget:{handle.id}"
@@ -191,7 +191,7 @@ def test_only_the_blobs_of_the_present_round_are_kept(
 
     with coordq.connect(url) as client, InProcessWorker(client, own):
         handle = run.enqueue(client, "", 0)
-        wait_until(lambda: handle.get().state == "suspended")
+        wait_until(lambda: handle.describe().state == "suspended")
         root = keys.root(client.namespace, 0)
         client.engine.execute(0, "DEL", root + "blob-holds")
         client.engine.execute(0, "ZUNIONSTORE", root + "blobs", 1, root + "blobs", "WEIGHTS", 0)

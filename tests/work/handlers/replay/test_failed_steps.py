@@ -105,7 +105,7 @@ def test_the_longest_backoff_of_parallel_steps_counts(client: Client) -> None:
         await asyncio.gather(ctx.step("a", flaky, "a"), patient("b", flaky, "b"))
 
     handle = start(client, handler)
-    error: Any = wait_until(lambda: handle.get().error)
+    error: Any = wait_until(lambda: handle.describe().error)
 
     assert (error["step"], error["attempt"], error["max_attempts"]) == ("b#1", 1, 3)
     assert [step.status for step in client.tasks.steps(handle.id)] == ["retrying"] * 2
@@ -140,7 +140,7 @@ def test_an_inner_step_is_not_retried_by_those_around_it(client: Client) -> None
     handle = start(client, handler)
     assert failure(handle)[:2] == ("step-failed", 1)
     assert calls == ["before"] + ["inner"] * 3
-    assert "in flaky" in (handle.get().error or {})["traceback"]
+    assert "in flaky" in (handle.describe().error or {})["traceback"]
     client.tasks.retry(handle.id)
 
     assert handle.result(30) == "inner"
@@ -310,7 +310,7 @@ def test_a_result_that_no_longer_fits_starts_no_fallback(client: Client) -> None
 
     handle = start(client, handler)
 
-    wait_until(lambda: handle.get().held)
+    wait_until(lambda: handle.describe().held)
     assert calls == ["card"]
 
 

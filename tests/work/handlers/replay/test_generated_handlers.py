@@ -48,7 +48,7 @@ def violations(client: Client, seeds: range) -> list[str]:
             with suppress(Conflict):  # something else has won
                 answer(request.task_id, request=request.id, note=coordq.new_id())
         for seed, handle in list(running.items()):
-            task = handle.get()
+            task = handle.describe()
             if task.held:
                 worlds[seed].violations.append(f"its unchanged code was held: {task.error}")
             elif task.state.ended:
@@ -61,7 +61,7 @@ def violations(client: Client, seeds: range) -> list[str]:
 
 def check_end(world: World, handle: TaskHandle[Any]) -> None:
     """A program must succeed, and its output must have the chunks of successful attempts once."""
-    task = handle.get()
+    task = handle.describe()
     if task.state != "succeeded":
         world.violations.append(f"it ended with {task.error}")
         return

@@ -276,7 +276,7 @@ def test_what_would_hang_is_refused(client: Client, name: str, args: dict[str, A
     handle = client.tasks.enqueue(name, args)
     with pytest.raises(TaskFailed, match=r"unsupported-wait.*ctx\.wait_first"):
         handle.result(30)
-    assert handle.get().attempt == 1
+    assert handle.describe().attempt == 1
 
 
 def test_other_timeouts_are_no_reason_to_refuse(client: Client) -> None:

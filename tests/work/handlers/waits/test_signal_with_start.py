@@ -98,7 +98,7 @@ def test_a_chat_answers_each_message_once_also_if_it_comes_as_the_handler_return
     assert not first.created
     assert client.tasks.why(first.id).endswith("It has 4 unread signals.")
     run_burst(client, agent)
-    assert (heard, first.get().state) == (["one", None], "succeeded")
+    assert (heard, first.describe().state) == (["one", None], "succeeded")
 
     assert say(client, []).created
     run_burst(client, agent)
@@ -189,7 +189,7 @@ def test_a_task_that_expires_in_its_queue_passes_its_signals_on(
     shard.make_due(DUE.QUEUE_TIMEOUT + old.id)
     shard.promote()
     new = client.tasks.signal_with_start(JOB, "go", 2)
-    assert (old.get().unread_signals, new.get().unread_signals) == (0, 2)
+    assert (old.describe().unread_signals, new.describe().unread_signals) == (0, 2)
 
 
 def test_a_cancel_covers_the_signals_before_it_and_refuses_those_during_it(
@@ -202,7 +202,7 @@ def test_a_cancel_covers_the_signals_before_it_and_refuses_those_during_it(
     with pytest.raises(Conflict, match="is stopping"):
         client.tasks.signal_with_start(JOB, "go", 2)
     shard.finish(TaskOutcome("succeeded", held.id, held.fence, b"1"))
-    assert handle.get().state == "cancelled"
+    assert handle.describe().state == "cancelled"
     assert "deleted with it unless you retry it" in client.tasks.why(handle.id)
     key = shard.key(f"unread-signals:{handle.id}")
     assert shard.execute("TTL", key) > 0
@@ -221,7 +221,7 @@ def test_a_handler_that_ignores_a_signal_fails_instead_of_starting_for_ever(
     """A wrong name harms no later task, and a retry with mended code gets the signal."""
     handle = client.tasks.signal_with_start(JOB, "go", 1)
     end(shard, handle.id)
-    assert handle.get().reason == "unread-signals"
+    assert handle.describe().reason == "unread-signals"
     assert "without waiting for them: go" in client.tasks.why(handle.id)
 
     following = client.tasks.signal_with_start(JOB, "go", 2)

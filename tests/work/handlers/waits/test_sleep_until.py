@@ -62,7 +62,7 @@ def test_a_sleep_that_is_over_stays_over(days: int) -> None:
         journal = runner.client.tasks.journal(handle.id)
         runner.client.tasks.signal("off")
         runner.run()
-        assert handle.get().result == "rang"
+        assert handle.describe().result == "rang"
     check_replay(journal, agent)
 
 
@@ -85,7 +85,7 @@ def test_a_time_in_the_past_holds_up_no_parallel_wait() -> None:
     times.append(datetime(2020, 1, 1, tzinfo=UTC))
     with InlineRunner() as runner:
         runner.client.tasks.signal("off", ttl=3600)
-        assert beside_a_signal.delay().get().state == "succeeded"
+        assert beside_a_signal.delay().describe().state == "succeeded"
 
 
 def test_only_a_datetime_with_a_time_zone_is_taken() -> None:

@@ -50,7 +50,7 @@ def run_once(client: Client, handler: Any) -> Any:
     agent.task(name="order", max_attempts=1)(handler)
     handle = client.tasks.enqueue("order")
     run_burst(client, agent)
-    return handle.get()
+    return handle.describe()
 
 
 RACES: dict[str, Any] = {

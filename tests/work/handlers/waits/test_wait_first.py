@@ -164,7 +164,7 @@ def test_the_fallback_of_a_task_wins_in_its_place(client: Client) -> None:
     """The failure of the task itself does not end the wait."""
     flow = Flow("f")
     flow.task(child, fallback=[child])
-    main, spare = [node.id for node in client.flows.run(flow).get().nodes]
+    main, spare = [node.id for node in client.flows.run(flow).describe().nodes]
     task_id = start(client, "race", things={"tasks": main, "signals": "a"})
 
     client.tasks.reject(reach(client, main))

@@ -27,7 +27,7 @@ def test_a_ready_task_is_cancelled_at_once(client: Client) -> None:
 
     assert (answer.state, answer.requested) == (TaskState.CANCELLED, False)
     assert claim_tasks(client) == []
-    assert (handle.get().error or {})["message"] == "obsolete"
+    assert (handle.describe().error or {})["message"] == "obsolete"
 
 
 def test_a_running_task_is_asked_to_stop(client: Client) -> None:
@@ -37,7 +37,7 @@ def test_a_running_task_is_asked_to_stop(client: Client) -> None:
     answer = handle.cancel()
 
     assert (answer.requested, answer.worker) == (True, "manual/0")
-    assert handle.get().cancel_requested
+    assert handle.describe().cancel_requested
 
 
 def test_an_ended_task_stays_as_it_is(client: Client) -> None:
@@ -95,7 +95,7 @@ def test_requeue_skips_a_task_that_is_not_a_dead_letter(client: Client) -> None:
     handle = client.tasks.enqueue("job")
 
     assert client.dead_letters.requeue(handle.id) == 0
-    assert handle.get().version == 1
+    assert handle.describe().version == 1
 
 
 def test_dead_letters_are_purged_by_age(client: Client) -> None:
@@ -132,7 +132,7 @@ def test_a_purge_cancels_the_backlog(client: Client) -> None:
     assert client.queues.purge("mail") == 700
     assert client.queues.get("mail").backlog == 0
     assert client.tasks.get(running.id).state is TaskState.RUNNING
-    assert other.get().state is TaskState.READY
+    assert other.describe().state is TaskState.READY
 
 
 def test_purging_an_unknown_queue_is_an_error(client: Client) -> None:
@@ -143,7 +143,7 @@ def test_purging_an_unknown_queue_is_an_error(client: Client) -> None:
 
 def test_claiming_a_changed_task_is_a_conflict(client: Client) -> None:
     """The second claimant gets the task's current state and version."""
-    seen = client.tasks.enqueue("job").get()
+    seen = client.tasks.enqueue("job").describe()
     client.tasks.claim(seen.id, expected_version=seen.version, me="first")
 
     with pytest.raises(Conflict) as caught:

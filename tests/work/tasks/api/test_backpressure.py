@@ -101,7 +101,7 @@ def test_a_waiting_producer_is_woken(client: Client, redis_server: Server) -> No
         succeed(client, claim_task(client, queue="small"))
         handle = waiting.result(60)
 
-    assert handle.get().args == {"n": 99}
+    assert handle.describe().args == {"n": 99}
 
 
 def test_all_waiting_producers_eventually_enqueue(client: Client, redis_server: Server) -> None:
@@ -159,8 +159,8 @@ def test_shedding_drops_the_least_urgent(client: Client) -> None:
     low = client.tasks.enqueue("job", queue="small", priority="low")
     critical = client.tasks.enqueue("job", queue="small", priority="critical", on_full="shed")
 
-    assert critical.get().state is TaskState.READY
-    assert (low.get().state, low.get().reason) == (TaskState.FAILED, "shed")
+    assert critical.describe().state is TaskState.READY
+    assert (low.describe().state, low.describe().reason) == (TaskState.FAILED, "shed")
 
 
 def test_shedding_may_drop_the_new_task(client: Client) -> None:

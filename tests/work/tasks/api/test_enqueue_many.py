@@ -29,7 +29,7 @@ def test_handles_come_back_in_order(client: Client) -> None:
     handles = client.tasks.enqueue_many([("job", {"n": n}) for n in range(1_100)])
 
     for number in (0, 499, 500, 1_099):
-        assert handles[number].get().args == {"n": number}
+        assert handles[number].describe().args == {"n": number}
 
 
 def test_tasks_are_ready_in_order(client: Client) -> None:
@@ -47,8 +47,8 @@ def test_items_may_have_options_of_their_own(client: Client) -> None:
         [("job", {}), ("job", {}, {"queue": "mail", "priority": "high"})], queue="bulk"
     )
 
-    assert (first.get().queue, first.get().priority) == ("bulk", "normal")
-    assert (second.get().queue, second.get().priority) == ("mail", "high")
+    assert (first.describe().queue, first.describe().priority) == ("bulk", "normal")
+    assert (second.describe().queue, second.describe().priority) == ("mail", "high")
 
 
 def test_items_may_come_from_a_generator(client: Client) -> None:
@@ -77,7 +77,7 @@ def test_large_arguments_are_split_by_size(client: Client) -> None:
     text = "x" * 100_000
     handles = client.tasks.enqueue_many([("job", {"n": n, "text": text}) for n in range(30)])
 
-    assert [handle.get().args["n"] for handle in handles] == list(range(30))  # type: ignore[index]
+    assert [handle.describe().args["n"] for handle in handles] == list(range(30))  # type: ignore[index]
 
 
 def test_one_oversized_item_fails_the_whole_call(client: Client) -> None:
@@ -140,7 +140,7 @@ def test_tasks_are_spread_evenly_over_shards(sharded: Client) -> None:
 
     spread = Counter(shard_of(handle.id) for handle in handles)
     assert set(spread.values()) == {625}
-    assert handles[1_777].get().args == {"n": 1_777}
+    assert handles[1_777].describe().args == {"n": 1_777}
     assert sharded.queues.get("default").ready == 2_500
 
 
@@ -185,7 +185,7 @@ async def test_the_async_client_keeps_the_order_over_shards(sharded_url: str) ->
     async with coordq.connect_async(sharded_url) as aclient:
         handles = await aclient.tasks.enqueue_many([("job", {"n": n}) for n in range(1_000)])
 
-        assert [(await handle.get()).args for handle in handles[::333]] == [
+        assert [(await handle.describe()).args for handle in handles[::333]] == [
             {"n": n} for n in range(0, 1_000, 333)
         ]
         assert (await aclient.queues.get("default")).ready == 1_000

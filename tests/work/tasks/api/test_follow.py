@@ -164,6 +164,6 @@ def test_a_task_may_not_follow_another(sharded: Client) -> None:
     handle = watch.enqueue(sharded)
     run_burst(sharded, local)
 
-    error = handle.get().error
+    error = handle.describe().error
     assert error is not None
     assert error["code"] == "blocking-wait"

@@ -40,7 +40,7 @@ def test_an_id_stays_known_for_a_day_after_its_record(
     handle = client.tasks.enqueue("job", {"b": 2, "a": 1}, **options)
 
     with pytest.raises(TaskNotFound):
-        handle.get()
+        handle.describe()
     with pytest.raises(TaskNotFound):
         client.tasks.run("job", {"a": 1, "b": 2}, wait_timeout=60, **options)
     with raises_code("id-conflict"):
@@ -64,7 +64,7 @@ def test_an_id_is_refused_for_another_task(
         client.tasks.enqueue(name, {"text": text * size}, id=first.id)
 
     assert client.tasks.enqueue("job", {"text": "a" * size}, id=first.id).id == first.id
-    assert (first.get().name, first.get().args) == ("job", {"text": "a" * size})
+    assert (first.describe().name, first.describe().args) == ("job", {"text": "a" * size})
 
 
 def test_a_batch_refuses_only_the_item_in_conflict(client: Client) -> None:

@@ -131,13 +131,13 @@ def test_a_flow_shows_large_errors_until_its_retry(client: Client, shard: ShardC
     held = claim_task(client)
     shard.finish_one(held, "failed", ERROR_BODY)
 
-    assert handle.get().nodes[0].error == ERROR
+    assert handle.describe().nodes[0].error == ERROR
     with pytest.raises(FlowFailed):
         handle.result(60)
     client.flows.retry(handle.id)
     assert size(shard, f"o:{held.id}") == 0
     succeed(client, claim_task(client), LARGE)
-    assert handle.get().result == handle.result(60) == LARGE
+    assert handle.describe().result == handle.result(60) == LARGE
 
 
 def test_a_large_result_inside_the_record_is_read(client: Client, shard: ShardClient) -> None:

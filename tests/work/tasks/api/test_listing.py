@@ -146,7 +146,7 @@ def test_a_bounded_search_says_how_far_it_has_looked(client: Client) -> None:
 
 def test_since_is_inclusive_and_until_is_not(client: Client) -> None:
     """So that adjacent periods share no task."""
-    task = client.tasks.enqueue("job").get()
+    task = client.tasks.enqueue("job").describe()
     at = datetime.fromtimestamp((task.since_ms + 0.5) / 1000, UTC)
 
     assert (len(client.tasks.list(since=at)), len(client.tasks.list(until=at))) == (1, 0)
@@ -283,8 +283,8 @@ def test_minute_counts_add_up_the_outcomes_of_all_shards(any_client: Client) -> 
 def test_minute_counts_have_the_waiting_time_and_expire(client: Client) -> None:
     """The time runs from ready to started."""
     handle, shard = client.tasks.enqueue("job"), ShardClient(client.engine)
-    ready, held = handle.get(), shard.claim_only()
-    running = handle.get()
+    ready, held = handle.describe(), shard.claim_only()
+    running = handle.describe()
     shard.finish_one(held, "retry", delay_ms=60_000)
     minutes = client.queues.minute_counts(5)
 

@@ -34,7 +34,7 @@ def test_only_the_dead_letters_among_ids_count(
 
     assert getattr(client.dead_letters, method)(*ids) == 2
     assert client.dead_letters.count() == 0
-    assert scheduled.get().state == "scheduled"
+    assert scheduled.describe().state == "scheduled"
 
 
 def test_cancel_many_counts_running_tasks_and_no_ended_ones(client: Client) -> None:

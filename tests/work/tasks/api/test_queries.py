@@ -33,7 +33,7 @@ def id_by_state(client: Client) -> dict[str, str]:
     ids["waiting"] = client.tasks.enqueue("job", depends_on=ids["scheduled"]).id
     flow = coordq.Flow("asks")
     flow.approval("ok")
-    ids["suspended"] = client.flows.run(flow).get().nodes[0].id
+    ids["suspended"] = client.flows.run(flow).describe().nodes[0].id
     return ids
 
 
@@ -101,7 +101,7 @@ def test_a_filter_reads_beyond_the_first_page(client: Client) -> None:
 def test_get_shows_one_task(client: Client) -> None:
     """The view has the task's options and its current state."""
     handle = client.tasks.enqueue("job", {"n": 1}, priority="high", max_attempts=7)
-    task = handle.get()
+    task = handle.describe()
 
     assert (task.id, task.name, task.queue, task.args) == (handle.id, "job", "default", {"n": 1})
     assert (task.state, task.priority, task.max_attempts) == (TaskState.READY, "high", 7)
@@ -112,7 +112,7 @@ def test_get_shows_a_running_task(client: Client) -> None:
     """The view has the worker, the fence and the remaining lease time."""
     handle = client.tasks.enqueue("job")
     held = claim_task(client)
-    task = handle.get()
+    task = handle.describe()
 
     assert (task.state, task.attempt, task.fence) == (TaskState.RUNNING, 1, held.fence)
     assert task.worker == "manual/0"
@@ -121,7 +121,7 @@ def test_get_shows_a_running_task(client: Client) -> None:
 
 def test_a_task_is_plain_json(client: Client) -> None:
     """`to_json` is what `--json` prints."""
-    task = client.tasks.enqueue("job", {"n": 1}, role="reader", capabilities={"http"}).get()
+    task = client.tasks.enqueue("job", {"n": 1}, role="reader", capabilities={"http"}).describe()
     shown = task.to_json()
 
     assert (shown["state"], shown["role"], shown["capabilities"]) == ("ready", "reader", ["http"])

@@ -51,7 +51,7 @@ def test_waiting_ends_after_its_timeout(client: Client) -> None:
     with pytest.raises(WaitTimeout, match="it was not cancelled") as caught:
         handle.result(timeout=0.05)
     assert isinstance(caught.value, TimeoutError)
-    assert handle.get().state is TaskState.READY
+    assert handle.describe().state is TaskState.READY
 
 
 def test_a_timeout_of_zero_does_not_block(client: Client) -> None:
@@ -290,7 +290,7 @@ def test_an_async_wait_without_time_only_looks(client: Client) -> None:
     handle = look.enqueue(client)
     run_burst(client, agent)
 
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_the_children_of_an_unknown_task_are_not_an_empty_list(client: Client) -> None:

@@ -40,7 +40,7 @@ def mailer(name: str = "mailer", role: str | None = None, **options: Any) -> Age
 def queue_of(url: str, **options: Any) -> str:
     """The queue that a new client chooses for `send`."""
     with coordq.connect(url) as client:
-        return client.tasks.enqueue("send", delay=600, **options).get().queue
+        return client.tasks.enqueue("send", delay=600, **options).describe().queue
 
 
 @pytest.mark.quick
@@ -55,7 +55,7 @@ def test_a_definition_outlives_its_worker(client: Client) -> None:
     assert send.options == {"queue": "mail", "budget": 5}
     assert send.arguments_schema["properties"]["to"] == {"type": "string", "default": "ada"}
     assert send.result_schema == {"type": "string"}
-    assert client.tasks.enqueue("send").get().queue == "mail"
+    assert client.tasks.enqueue("send").describe().queue == "mail"
     with pytest.raises(NotFound, match="did you mean 'send'"):
         client.catalog.get("sned")
 
@@ -84,7 +84,7 @@ def test_options_of_the_call_win(client: Client) -> None:
 
     task = client.tasks.enqueue(
         "send", queue="default", at=1, unique=None, headers={"b": "2"}
-    ).get()
+    ).describe()
 
     assert (task.queue, task.state, task.spec.headers) == ("default", "ready", {"a": "1", "b": "2"})
 
@@ -98,7 +98,7 @@ def test_a_function_keeps_its_own_options(client: Client) -> None:
 
     handles = client.tasks.enqueue_many([("send", {}), send.item(), ("send", {})])
 
-    assert [handle.get().queue for handle in handles] == ["mail", "default", "mail"]
+    assert [handle.describe().queue for handle in handles] == ["mail", "default", "mail"]
 
 
 def test_the_newest_running_version_counts(client: Client, url: str) -> None:
@@ -110,7 +110,7 @@ def test_the_newest_running_version_counts(client: Client, url: str) -> None:
                 assert queue_of(url) == "new"
             assert client.catalog.get("send").options == {"queue": "new"}
         assert queue_of(url) == "old"
-        wait_until(lambda: client.tasks.enqueue("send", delay=600).get().queue == "old")
+        wait_until(lambda: client.tasks.enqueue("send", delay=600).describe().queue == "old")
 
 
 def test_any_running_version_may_accept_the_arguments(client: Client, url: str) -> None:
@@ -135,7 +135,7 @@ def test_the_call_chooses_among_agents(client: Client, url: str) -> None:
 
     assert queue_of(url) == "wire"
     assert queue_of(url, role="slow") == "post"
-    assert client.tasks.enqueue("send", queue="post").get().priority == "low"
+    assert client.tasks.enqueue("send", queue="post").describe().priority == "low"
 
 
 def test_deleted_tasks_leave_the_catalog(client: Client) -> None:
@@ -204,7 +204,7 @@ def test_a_damaged_entry_counts_as_missing(client: Client) -> None:
     client.engine.run(call)
 
     assert client.catalog.list() == []
-    assert client.tasks.enqueue("send").get().queue == "default"
+    assert client.tasks.enqueue("send").describe().queue == "default"
 
 
 def test_racing_publishers_lose_no_version(client: Client) -> None:

@@ -38,5 +38,5 @@ def test_children_that_share_its_budget_do_not_keep_it(client: Client) -> None:
     client.tasks.signal("go")
     run_burst(client, agent)
 
-    assert watcher.get().state == "succeeded"
+    assert watcher.describe().state == "succeeded"
     assert not client.tasks.list(state="failed")

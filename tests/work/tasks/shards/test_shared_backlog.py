@@ -110,7 +110,7 @@ def test_an_urgent_task_sheds_one_of_another_shard(shards: ShardedNamespace) -> 
         for shard, priority in enumerate(priorities)
     ]
 
-    assert [one.get().state for one in handles] == ["failed", "ready", "ready", "failed"]
+    assert [one.describe().state for one in handles] == ["failed", "ready", "ready", "failed"]
 
 
 def test_a_repeated_call_sheds_once(shards: ShardedNamespace, proxy: LossyProxy) -> None:
@@ -199,7 +199,7 @@ def test_a_task_larger_than_its_queue_sheds_no_other(shards: ShardedNamespace) -
 
     large = client.tasks.enqueue("job", {"text": "x" * 1500}, id=new_id(2), on_full="shed")
 
-    assert (low.get().state, large.get().reason) == ("ready", "shed")
+    assert (low.describe().state, large.describe().reason) == ("ready", "shed")
 
 
 @pytest.mark.quick
@@ -212,7 +212,7 @@ def test_a_queue_above_its_bound_sheds_one_task_of_any_shard(shards: ShardedName
 
     urgent = client.tasks.enqueue("job", id=new_id(2), on_full="shed")
 
-    assert (urgent.get().state, client.dead_letters.count()) == ("ready", 1)
+    assert (urgent.describe().state, client.dead_letters.count()) == ("ready", 1)
 
 
 def test_a_batch_needs_room_in_each_queue_only_for_its_tasks_there(
@@ -226,7 +226,7 @@ def test_a_batch_needs_room_in_each_queue_only_for_its_tasks_there(
 
     handles = client.tasks.enqueue_many(items, on_full="reject")
 
-    assert [handle.get().state for handle in handles] == ["ready", "ready"]
+    assert [handle.describe().state for handle in handles] == ["ready", "ready"]
     assert client.queues.get("a").is_full
 
 

@@ -374,5 +374,5 @@ def test_worker_runs_batches(new_worker: NewWorker, client: Client, tmp_path: An
     results = [handle.result(timeout=60) for n, handle in enumerate(handles) if n != 3]
     assert [n for n, _ in results] == [n for n in range(20) if n != 3]
     assert max(size for _, size in results) > 1
-    wait_until(lambda: handles[3].get().state.ended, what="the end of the odd one")
-    assert handles[3].get().reason == "rejected: odd"
+    wait_until(lambda: handles[3].describe().state.ended, what="the end of the odd one")
+    assert handles[3].describe().reason == "rejected: odd"

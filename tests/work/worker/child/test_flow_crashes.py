@@ -56,7 +56,7 @@ def test_flow_survives_the_crash_of_every_worker_and_of_the_supervisor(
         gate.touch()
 
     assert handle.result(timeout=60) == {"home": "home"}
-    seen = handle.get()
+    seen = handle.describe()
     assert (seen.state, seen.succeeded, seen.failed, seen.cancelled) == ("succeeded", 17, 0, 0)
     ended = [event.subject for event in client.events() if event.kind == "succeeded"]
     assert sorted(ended) == sorted(node.id for node in seen.nodes), "each was committed once"

@@ -205,4 +205,4 @@ def test_handler_runs_again_only_after_a_rejection(client: Client) -> None:
     handle = write.enqueue(client)
     run_burst(client, writer, critic)
 
-    assert (handle.get().result, states) == (2, [None, None])
+    assert (handle.describe().result, states) == (2, [None, None])

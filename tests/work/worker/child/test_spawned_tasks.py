@@ -106,7 +106,7 @@ def test_repeated_run_spawns_its_tasks_only_once(
         flow = Flow("growing")
         flow.task("grow", {"path": str(gate)}, key="grow")
         handle = client.flows.run(flow)
-        maker = handle.get().node("grow").id
+        maker = handle.describe().node("grow").id
     else:
         maker = client.tasks.enqueue("grow", {"path": str(gate)}).id
     wait_until(lambda: started(gate), what="the start")
@@ -137,7 +137,7 @@ def test_spawned_tasks_belong_to_the_flow(
 
     results = handle.result(timeout=60)
 
-    seen = handle.get()
+    seen = handle.describe()
     assert results["grow"] == [handle.id, "a", "b"]
     assert (seen.state, seen.total, seen.succeeded) == ("succeeded", 3, 3)
     assert "first" in {node.key for node in seen.nodes}
@@ -167,7 +167,7 @@ def test_every_worker_can_expand_a_map(
     handle = client.flows.run(flow)
 
     assert handle.result(timeout=60)["report"] == 30
-    assert handle.get().total == 33
+    assert handle.describe().total == 33
 
 
 def test_waiting_for_a_failed_task_returns_the_result_of_its_fallback(
@@ -178,9 +178,9 @@ def test_waiting_for_a_failed_task_returns_the_result_of_its_fallback(
     gate = tmp_path / "gate"
     flow = Flow("fallbacks")
     flow.task("risky", {"path": str(gate)}, key="risky", fallback=[("echo", {"text": "instead"})])
-    risky = client.flows.run(flow).get().node("risky").id
+    risky = client.flows.run(flow).describe().node("risky").id
     before = client.tasks.enqueue("watch", {"task": risky})
-    wait_until(lambda: before.get().state == "suspended", what="the suspension")
+    wait_until(lambda: before.describe().state == "suspended", what="the suspension")
 
     gate.touch()
 
@@ -226,13 +226,13 @@ def test_a_callback_that_is_retried_after_its_flow_can_spawn(client: Client) -> 
     flow.on_success(notify, key="notify")
     handle = client.flows.run(flow)
     run_burst(client, agent)
-    callback_id = handle.get().node("notify").id
+    callback_id = handle.describe().node("notify").id
 
     client.tasks.retry(callback_id)
     run_burst(client, agent)
 
     assert client.tasks.result(callback_id, timeout=60) == "sent"
-    assert handle.get().state == "succeeded"
+    assert handle.describe().state == "succeeded"
 
 
 def test_a_child_waits_only_for_those_tasks_of_other_shards_that_have_not_succeeded(

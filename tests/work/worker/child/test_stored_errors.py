@@ -83,7 +83,7 @@ def test_a_waiting_retry_stores_a_short_error(
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error or {})
+        error = wait_until(lambda: handle.describe().error or {})
 
     assert stored_bytes(client, redis_server, handle.id) < max_bytes
     assert error["message"].startswith(("query failed: größe", "several"))
@@ -104,7 +104,7 @@ def test_a_repeated_error_is_stored_once(client: Client, redis_server: Server) -
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        wait_until(lambda: handle.get().state == "failed")
+        wait_until(lambda: handle.describe().state == "failed")
 
     messages = [error.message for error in client.history.get(handle.id).errors]
     assert messages == ["a" * 200] * 7 + ["b" * 200, "enough"]
@@ -138,7 +138,7 @@ def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
         (message,) = wait_until(client.bus.dead_letters.list)
         server.config(maxmemory="0")
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error or {})
+        error = wait_until(lambda: handle.describe().error or {})
         server.config(maxmemory="0")
 
     for traceback in (message.traceback, error["traceback"]):
@@ -163,9 +163,9 @@ def test_retry_from_an_error_reports_that_error(
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        wait_until(lambda: handle.get().state == "failed")
+        wait_until(lambda: handle.describe().state == "failed")
 
-    for error in (handle.get().error or {}, *recorder.errors):
+    for error in (handle.describe().error or {}, *recorder.errors):
         assert (error["type"], error["message"]) == ("ConnectionError", "partner is down")
         assert "in connect" in error["traceback"]
     assert [error.exc_info[0] for error in recorder.errors] == [ConnectionError] * 2
@@ -188,7 +188,7 @@ def test_retry_without_from_reports_its_reason_or_the_handled_error(
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error or {})
+        error = wait_until(lambda: handle.describe().error or {})
 
     assert error["message"] == message
 
@@ -222,7 +222,7 @@ def test_reject_from_an_error_keeps_its_reason_and_the_traceback(client: Client)
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error or {})
+        error = wait_until(lambda: handle.describe().error or {})
 
     assert (error["type"], error["message"]) == ("Reject", "no partner")
     assert "ConnectionError: partner is down" in error["traceback"]

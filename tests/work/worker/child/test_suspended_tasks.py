@@ -69,7 +69,7 @@ def test_task_and_its_children_need_only_one_slot(
     handle = client.tasks.enqueue(task, {"texts": ["a", "b", "c"]})
 
     assert handle.result(timeout=60) == ["a", "b", "c"]
-    assert (handle.get().attempt, handle.get().crashes) == (1, 0)
+    assert (handle.describe().attempt, handle.describe().crashes) == (1, 0)
     assert "suspended" in kinds(client, handle.id)
     children = [child_id(handle.id, key) for key in ("echo", "echo#2", "echo#3")]
     assert [kinds(client, child).count("running") for child in children] == [1, 1, 1]
@@ -291,7 +291,7 @@ def test_a_task_waits_for_one_of_another_shard(
         lasting(new_thread_worker, tmp_path, url=url)
         far = client.tasks.enqueue("echo", {"text": "x"}, id=new_id(1), delay=3600)
         handle = client.tasks.enqueue("waiter", {"ids": [far.id]}, id=new_id(0))
-        wait_until(lambda: handle.get().state == "suspended", what="the wait")
+        wait_until(lambda: handle.describe().state == "suspended", what="the wait")
         client.tasks.retry(far.id)
 
         done = ended(client, handle.id)

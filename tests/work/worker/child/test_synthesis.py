@@ -128,8 +128,8 @@ def test_group_offers_all_outcomes_and_the_first_result(client: Client, tmp_path
     flow.task("say", {"value": quick.settled}, key="settled")
     handle = client.flows.run(flow)
 
-    wait_until(lambda: handle.get().node("winner").state == "succeeded", what="the winner")
-    wait_until(lambda: handle.get().node("slow").state == "running", what="the other one")
+    wait_until(lambda: handle.describe().node("winner").state == "succeeded", what="the winner")
+    wait_until(lambda: handle.describe().node("slow").state == "running", what="the other one")
     gate.touch()
 
     results = handle.result(timeout=60)
@@ -149,7 +149,7 @@ def test_invalid_answer_fails_the_task_at_once(client: Client) -> None:
 
     wait_until(lambda: handle.summary().ended, what="the end")
 
-    verdict = handle.get().node("verdict")
+    verdict = handle.describe().node("verdict")
     assert (verdict.state, verdict.attempt) == ("failed", 1)
     assert "'ada' cannot be read" in str(client.tasks.get(verdict.id).error)
 
@@ -169,5 +169,5 @@ def test_flow_fails_if_no_agent_answers(client: Client) -> None:
 
     assert list(caught.value.failed) == ["verdict", "ada", "bob"]  # the cause comes first
     assert ".. " not in caught.value.message
-    assert handle.get().node("verdict").attempt == 1
+    assert handle.describe().node("verdict").attempt == 1
     assert run(client, loose)["verdict"]["silent"] == ["ada"]

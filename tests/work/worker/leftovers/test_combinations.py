@@ -168,7 +168,7 @@ def test_a_shared_process_pool_does_not_belong_to_its_first_user(
     wait_until(lambda: alive(tmp_path / "pids"))
 
     first.cancel()
-    wait_until(lambda: first.get().state == "cancelled")
+    wait_until(lambda: first.describe().state == "cancelled")
     (tmp_path / "go").touch()
 
     assert second.result(timeout=60) == 0

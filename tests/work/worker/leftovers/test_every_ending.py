@@ -114,9 +114,9 @@ def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story
         if way != "child-killed":
             wait_until(lambda: not in_session(worker.pid), what="the end of all its processes")
             worker = new_worker(**settings)
-    wait_until(lambda: all(handle.get().state.ended for handle in handles), within=120)
+    wait_until(lambda: all(handle.describe().state.ended for handle in handles), within=120)
 
-    states = {kind: handle.get().state for kind, handle in zip(TASKS, handles, strict=True)}
+    states = {kind: handle.describe().state for kind, handle in zip(TASKS, handles, strict=True)}
     assert states == dict.fromkeys(TASKS, ending.state)
     assert [kind for kind in TASKS if alive(tmp_path / f"{kind}.pids")] == []
     if ending.has_listeners and not ending.ends_process:

@@ -123,7 +123,7 @@ def test_only_an_interruption_ends_subprocesses_and_only_its_own(
 
     for handle in cancelled:
         handle.cancel()
-    wait_until(lambda: all(handle.get().state == "cancelled" for handle in cancelled))
+    wait_until(lambda: all(handle.describe().state == "cancelled" for handle in cancelled))
 
     assert {state_of(pid) for pid in pids} == {"Z"}
     assert not alive(tmp_path / "slow")
@@ -264,5 +264,5 @@ def test_a_program_that_is_still_getting_its_input_is_no_helper(
 
     handle.cancel()
 
-    wait_until(lambda: handle.get().state == "cancelled")
+    wait_until(lambda: handle.describe().state == "cancelled")
     assert not alive(pid_file)

@@ -17,9 +17,11 @@ failed load removes the target's modules and restores `sys.path`.
 from __future__ import annotations
 
 import importlib
+import json
 import logging
 import os
 import re
+import runpy
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
@@ -128,6 +130,7 @@ def load(targets: Sequence[str]) -> list[Agent]:
     parsed = [_parse(text) for text in targets]
     try:
         _extend_path(parsed)
+        _import_calling_script()
         project = settings.django_settings_module()
         if project and find_spec("django"):
             with _explain_import_errors(project, _django_folder()):
@@ -250,6 +253,26 @@ def _extend_path(targets: Sequence[_Target]) -> None:
     for root in (Path.cwd(), *(target.root for target in targets)):
         if root is not None:
             add_to_path(root, files)
+
+
+def _import_calling_script() -> None:
+    """Imports the script that has called `run_worker`, if any, as `multiprocessing` does."""
+    if not (command_line := settings.get("WORKER_SCRIPT")):
+        return
+    own_arguments = sys.argv
+    sys.argv = json.loads(command_line)  # The script may parse its arguments outside its guard.
+    script = Path(sys.argv[0])
+    try:
+        if script.suffix == ".py" and "." not in script.stem:
+            # Import the script like a target, since it may be one too.
+            root = import_root(script.parent)
+            add_to_path(root or script.parent, [script])
+            _import_file(str(script), script, root)
+        else:
+            with _explain_import_errors(str(script), script.parent):
+                runpy.run_path(str(script))
+    finally:
+        sys.argv = own_arguments
 
 
 def _agents_of(target: _Target) -> list[Agent]:

@@ -33,7 +33,7 @@ def test_the_bank_pays() -> None:
 def test_nothing_is_paid_before_the_approval(coordq_runner: InlineRunner) -> None:
     """The runner runs what is ready as soon as it is enqueued."""
     refund = coordq_runner.client.flows.run(refund_flow(ORDER))
-    assert refund.get().node("pay").state == "waiting"
+    assert refund.describe().node("pay").state == "waiting"
 
     coordq_runner.client.tasks.approve(refund.id, "review")
     assert refund.result() == {"pay": "paid 1300 cents"}

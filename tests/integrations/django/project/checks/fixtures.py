@@ -22,7 +22,7 @@ def outer_runner() -> Iterator[None]:
 
 
 def test_eager_before() -> None:
-    assert nothing.delay().get().state == "succeeded"
+    assert nothing.delay().describe().state == "succeeded"
 
 
 def test_the_task_waits_for_a_worker(coordq_client: Client) -> None:
@@ -30,7 +30,7 @@ def test_the_task_waits_for_a_worker(coordq_client: Client) -> None:
 
 
 def test_eager_afterwards() -> None:
-    assert nothing.delay().get().state == "succeeded"
+    assert nothing.delay().describe().state == "succeeded"
 
 
 @pytest.mark.usefixtures("outer_runner")
@@ -50,4 +50,4 @@ def test_it_waits_inside_a_runner_of_the_same_test(coordq_client: Client) -> Non
 
 
 def test_eager_after_that_runner() -> None:
-    assert nothing.delay().get().state == "succeeded"
+    assert nothing.delay().describe().state == "succeeded"

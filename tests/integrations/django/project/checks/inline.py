@@ -75,7 +75,7 @@ class RunnerTests(TestCase):
 
         assert await (await count_orders.delay_async()).result() == 1
         assert (await Order.objects.aget()).confirmed
-        assert with_step.delay().get().result == 1
+        assert with_step.delay().describe().result == 1
 
     async def test_hooks_may_use_the_orm_under_async_code(self) -> None:
         await export.delay_async()

@@ -76,7 +76,7 @@ class OnCommitTests(TransactionTestCase):
             assert get_client().tasks.list() == []
 
         assert sent == ["kept"]
-        assert (handle.get().uuid, handle.created) == (task_uuid, True)
+        assert (handle.describe().uuid, handle.created) == (task_uuid, True)
 
     def test_a_rollback_drops_only_its_own_tasks(self) -> None:
         with transaction.atomic():
@@ -91,7 +91,7 @@ class OnCommitTests(TransactionTestCase):
         say.delay(["at once"])
 
         assert sent == ["kept", "at once"]
-        self.assert_refused("rolled-back", outermost.get)
+        self.assert_refused("rolled-back", outermost.describe)
         assert "not enqueued" in repr(outermost)
 
     def test_a_task_waits_for_all_open_transactions(self) -> None:
@@ -125,7 +125,7 @@ class OnCommitTests(TransactionTestCase):
 
         assert sent == ["next", "callback"]
         assert "'say'" in logs.output[0]
-        self.assertRaises(QueueFull, refused.get)  # noqa: PT027
+        self.assertRaises(QueueFull, refused.describe)  # noqa: PT027
 
     def test_a_task_that_django_skips_is_logged(self) -> None:
         with self.assertLogs("coordq.django") as logs, suppress(KeyError), transaction.atomic():
@@ -139,7 +139,7 @@ class OnCommitTests(TransactionTestCase):
             handle = async_to_sync(say.delay_async)(["async"])
             assert sent == []
 
-        assert asyncio.run(handle.get()).args == {"words": ["async"]}
+        assert asyncio.run(handle.describe()).args == {"words": ["async"]}
 
     def test_other_ways_enqueue_at_once(self) -> None:
         with transaction.atomic():
@@ -166,7 +166,7 @@ class OnCommitTests(TransactionTestCase):
             say.delay(["after"])
 
         assert sent == ["before", "after"]
-        self.assert_refused("rolled-back", dropped.get)
+        self.assert_refused("rolled-back", dropped.describe)
 
     def test_a_process_that_is_forked_in_a_transaction_is_refused(self) -> None:
         with transaction.atomic():
