@@ -26,7 +26,8 @@ from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, InvalidInput, InvalidOption, NotFound, RedisUnreachable
 from coordq.interfaces.dashboard.access import SECURITY_HEADERS, is_from_own_page
 from coordq.interfaces.dashboard.cache import ReadCache
-from coordq.interfaces.dashboard.page import Page, Params, Visit
+from coordq.interfaces.dashboard.fields import FIELD_PREFIX
+from coordq.interfaces.dashboard.page import Page, Params, Question, Visit
 from coordq.interfaces.dashboard.pages import ACTIONS, NAVIGATION, PAGES
 from coordq.interfaces.dashboard.rendering import TEMPLATES, digest
 from coordq.interfaces.http_server import MAX_BODY_BYTES
@@ -112,9 +113,10 @@ class _Dashboard:
         path = request.scope["path"].removeprefix(prefix)
         can_write = caller.can_write and not self._read_only
         can_approve = caller.can_approve and not self._read_only
-        return Visit(
+        visit = Visit(
             self._client, self._cache, prefix, path, params, can_write, caller.name, can_approve
         )
+        return replace(visit, listed_tasks=caller.tasks or ())
 
     async def show(self, page: Page, request: Request) -> Response:
         """Sends a whole page, or only its content when an open page asks for an update.
@@ -128,7 +130,8 @@ class _Dashboard:
             by_token = "coordq.caller" in request.scope
             return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
         key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write, visit.can_approve)
-        shared_visit = replace(visit, user="")  # The cached content is shared by all users.
+        # The cached content is shared by all users.
+        shared_visit = replace(visit, user="", listed_tasks=())
         load = partial(_load, page, shared_visit)
         future = self._cache.get(key, load, page.keep_s, self._threads)
         is_whole = shown_version is None and page.template is not None
@@ -199,10 +202,12 @@ def _act(visit: Visit) -> str:
     """Handles a dashboard action, and returns its confirmation dialog, result or error as HTML."""
     name = visit.params["action"]
     action = ACTIONS[name]
-    facts = {key: text for key, text in visit.params.items() if key not in {"action", "confirmed"}}
+    # A task's arguments may be secret, so they are neither logged nor repeated by a dialog.
+    params = {key: text for key, text in visit.params.items() if not key.startswith(FIELD_PREFIX)}
+    facts = {key: text for key, text in params.items() if key not in {"action", "confirmed"}}
     try:
         if action.ask and not visit.params["confirmed"]:
-            return _render("feedback.html", visit=visit, question=action.ask(visit))
+            return _render_dialog(visit, params, action.ask(visit))
         try:
             outcome = action.run(visit)
         finally:
@@ -210,8 +215,16 @@ def _act(visit: Visit) -> str:
     except CoordqError as error:
         _log.warning("%r could not %s %.2000r: %r", visit.user, name, facts, error.message)
         return _render("feedback.html", problem=error.message)
+    if isinstance(outcome, Question):
+        _log.warning("%r could not %s %.2000r: %r", visit.user, name, facts, outcome.problem)
+        return _render_dialog(visit, params, outcome)
     _log.info("%r did %s %.2000r: %r", visit.user, name, facts, outcome)
     return _render("feedback.html", outcome=outcome)
+
+
+def _render_dialog(visit: Visit, params: dict[str, str], question: Question) -> str:
+    template = "feedback.html" if question.fields is None else "task_form.html"
+    return _render(template, visit=replace(visit, params=Params(params)), question=question)
 
 
 def _render(template: str, **context: Any) -> str:

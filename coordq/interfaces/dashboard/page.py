@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
@@ -16,6 +16,7 @@ from coordq.errors import CoordqError, InvalidInput, RedisUnreachable
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.interfaces.dashboard.cache import ReadCache
+    from coordq.interfaces.dashboard.fields import Field
 
 KEEP_S: Final = 1.5
 """How long a Redis read is cached.
@@ -66,6 +67,8 @@ class Visit:
     It is empty while page content is built, because that content is cached for all users.
     """
     can_approve: bool = False
+    listed_tasks: Collection[str] = ()
+    """The `tasks` of the user's token. Like `user`, it is empty while page content is built."""
 
     def url(self, path: str | None = None, /, **query: object) -> Markup:
         """Returns the URL of `path`, or by default the current URL with `query` merged in."""
@@ -150,14 +153,18 @@ class Question:
     params: Mapping[str, str] | None = None
     """Extra parameters sent on confirmation, which restrict the action to what the user saw."""
     is_destructive: bool = True
+    fields: Sequence[Field] | None = None
+    """The inputs of the dialog, if it is the form that starts a task."""
+    problem: str = ""
+    """Why the form was rejected, if it is being shown again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
     """An operation behind a dashboard button. `ask` builds its optional confirmation dialog."""
 
-    run: Callable[[Visit], str]
-    """Performs the action, and returns a success message for the user."""
+    run: Callable[[Visit], str | Question]
+    """Performs the action. Returns a success message, or its form again if that has errors."""
     ask: Callable[[Visit], Question] | None = None
     is_approval: bool = False
     """Whether the action requires the `approve` scope instead of `write`."""

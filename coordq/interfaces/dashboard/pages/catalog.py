@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
+from coordq.interfaces.dashboard.task_form import TaskForm
 
 
 def _catalog(visit: Visit) -> Context:
@@ -14,4 +15,9 @@ def _catalog(visit: Visit) -> Context:
 
 
 PAGES: Final = (Page("/catalog", "Catalog", "catalog.html", _catalog),)
-ACTIONS: Final[dict[str, Action]] = {}
+ACTIONS: Final = {
+    "start-task": Action(
+        run=lambda visit: TaskForm(visit).submit(),
+        ask=lambda visit: TaskForm(visit).dialog(),
+    )
+}

@@ -118,6 +118,7 @@ def _task(visit: Visit) -> Context:
         "task": mask.task(),
         "verdict": visit.attempt(_verdict, visit, task, mask),
         "plan": _plan_of(task),
+        "definition": visit.attempt(client.catalog.find, task.name),
         "summary": summary,
         "times": times_of_ended_task(summary) if summary else read_times_so_far(client, task),
         # Step errors are shown in the timeline instead.
