@@ -79,16 +79,24 @@ class TaskMask:
     def task(self) -> Task:
         """Returns the masked task."""
         task = self._task
-        args = self.value(mask_fields(task.args, self._names))
-        if job_id_of(task) and "description" in args:
-            args["description"] = mask_keywords(str(args["description"]))
         return replace(
             task,
-            args=args,
+            args=self.args(),
             result=self._result(task.result),
             error=self.value(task.error),
             progress=self.value(task.progress),
         )
+
+    def args(self) -> Any:
+        """Returns the task's masked arguments."""
+        args = self.value(mask_fields(self._task.args, self._names))
+        if job_id_of(self._task) and "description" in args:
+            args["description"] = mask_keywords(str(args["description"]))
+        return args
+
+    def has_secrets(self) -> bool:
+        """Returns whether the task has a secret parameter, or a secret field in its arguments."""
+        return bool(self._names) or self.args() != self._task.args
 
     def steps(self, steps: list[StepRecord]) -> list[StepRecord]:
         """Returns the task's steps, with secrets masked in their results and errors."""

@@ -128,6 +128,6 @@ def history_start_ms(client: Client, state: str | None) -> int | None:
 def count_unfinished(client: Client, state: str | None = None, **filters: Any) -> tuple[int, bool]:
     """Returns how many unfinished tasks match the filters, and whether that count is exact."""
     unfinished = [name for name in UNFINISHED if state in {None, name}]
-    states = ["held"] if state == "held" else unfinished
+    states = [state] if state in {"held", "retrying"} else unfinished
     counts = [client.tasks.count(state=name, **filters) for name in states]
     return sum(counted.count for counted in counts), all(counted.exact for counted in counts)

@@ -3,8 +3,9 @@ tasks/get_records: returns the records of tasks, up to about 256 KiB.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  large     1 to return all results, 0 to omit results of 16 KiB or more, or "spec" to omit
-                   all arguments, results and errors
+ARGV[1]  large     1 to return all results, 0 to omit results of 16 KiB or more, "spec" to omit
+                   all arguments, results and errors, or "args" to do the same as 0 and also fetch
+                   arguments that are stored in a separate key
 ARGV[2...] ids     up to 500 task IDs
 
 Returns  a list of records in the order of `ids`. It ends early at the size limit, but always has at
@@ -14,7 +15,7 @@ Returns  a list of records in the order of `ids`. It ends early at the size limi
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
 local LARGE = 16 * 1024
-local result_bytes_max = ARG.large == '0' and LARGE or math.huge
+local result_bytes_max = ARG.large == '1' and math.huge or LARGE
 
 -- Returns the size of a task's result in bytes. The last line of the record `text` is either the
 -- result itself, or "@<bytes>" if the result is stored in a separate key.
@@ -41,6 +42,11 @@ local function read_record(id)
   if not task then return text, #text end
 
   task.id = id
+  if ARG.large == 'args' and string.sub(text, task.args_start, task.args_start) == '@' then
+    local args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or '@'
+    local before_args = string.sub(text, 1, task.args_start - 1)
+    task.text = before_args .. args .. string.sub(text, task.args_start + 1)
+  end
   text = with_outcome(task, result_bytes_max)
   local end_of_args = args_end(task)
   if task.state == STATE.SUCCEEDED and result_size(text, end_of_args + 1) >= result_bytes_max then

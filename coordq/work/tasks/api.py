@@ -659,6 +659,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         cursor: str | None = None,
         max_scanned: int | None = None,
         large_results: bool = True,
+        where: Callable[[Task], bool] | None = None,
         **filters: Unpack[Filters],
     ) -> TaskPage:
         """Returns a page of the tasks that match all given filters.
@@ -675,12 +676,16 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Args:
             state: only tasks in this state. "held" selects tasks with `Task.held` set, which are
-                sorted and filtered by the time they were first held.
+                sorted and filtered by the time they were first held. "retrying" selects the
+                scheduled tasks that wait for a retry after an error.
             limit: the maximum number of tasks on a page.
             cursor: the `cursor` of the previous page, which had the same filters.
             max_scanned: stop after scanning about this many entries, and return a short page
                 with a cursor. Default: search until the page is full or the end is reached.
             large_results: if False, results of about 16 KiB or more are not read, and are None.
+            where: a function that returns whether to list a task. It is called at least once for
+                each task that passes the other filters, so use `max_scanned` in a large backlog.
+                The task has its unmasked `args`, or None if they have expired or were deleted.
             **filters: `queue`, `name` and `tenant` select by these names. `since` (inclusive) and
                 `until` (exclusive) select by when a task entered its state, as an aware datetime
                 or as seconds since 1970.
@@ -691,6 +696,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         search = self._search(select(state, **filters))
         search.large_results = large_results
+        search.where = where
         return await search.page(limit, cursor, max_scanned)
 
     async def count(

@@ -7,7 +7,7 @@ from typing import Final
 
 from coordq.base.names import check_choice, check_name, invalid_name
 from coordq.errors import InvalidOption
-from coordq.work.tasks.model import HELD, TaskState
+from coordq.work.tasks.model import HELD, RETRYING, TaskState
 from coordq.work.tasks.option_values import to_seconds
 
 _POSITION: Final = re.compile(r"\$\Z|[0-9]{1,19}(-[0-9]{1,19})?\Z")
@@ -26,11 +26,11 @@ def state_filter(value: object) -> TaskState | None:
     """Parses a state filter. Raises InvalidOption.
 
     Returns None, meaning any state, if the value is None. It does so for "held" too, which is a
-    flag rather than a TaskState.
+    flag rather than a TaskState. Tasks that are "retrying" are in the state SCHEDULED.
     """
-    if value is None or check_choice("state", value, [*TaskState, HELD]) == HELD:
+    if value is None or check_choice("state", value, [*TaskState, HELD, RETRYING]) == HELD:
         return None
-    return TaskState(str(value))
+    return TaskState.SCHEDULED if value == RETRYING else TaskState(str(value))
 
 
 def name_filter(kind: str, name: object) -> str:

@@ -49,6 +49,8 @@ BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
 TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
 HELD: Final = "held"
 """The pseudo-state that lists and filters use for tasks with `Task.held` set."""
+RETRYING: Final = "retrying"
+"""The pseudo-state that filters use for scheduled tasks that wait for a retry after an error."""
 HELD_RETRY_MAX_MS: Final = 3_600_000
 """The longest delay before a held task is retried automatically.
 

@@ -428,6 +428,24 @@ async def large_queues(run: ScenarioRun) -> None:
     await run.client.fleet.set_read_only(on=False)
 
 
+@with_values
+async def search(run: ScenarioRun) -> None:
+    """Searches the arguments of all tasks, and looks for retries among the delayed ones."""
+    tasks = run.client.tasks
+    wanted = await tasks.enqueue("other", {"order": run.name}, queue=run.name)
+    await tasks.enqueue_many(run.items(), queue=run.name)
+
+    def is_wanted(task: coordq.Task) -> bool:
+        return task.args == {"order": run.name}
+
+    # The run with large values need not read the million small tasks again.
+    page = await tasks.list(where=is_wanted, queue=run.name if run.large else "")
+    if [task.id for task in page] != [wanted.id]:
+        raise AssertionError(f"the search found {len(page)} tasks instead of one")
+    await tasks.list(state="retrying", max_scanned=10_000)
+    await run.client.queues.purge(run.name)
+
+
 @scenario
 async def shedding(run: ScenarioRun) -> None:
     """Urgent tasks for a full queue of many names, and for one far above its bound."""

@@ -11,10 +11,10 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.testing import run_burst
-from tests.fixtures.commands import end
+from tests.fixtures.commands import end, failure
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.work.handlers.deploys.refunds import PROBLEM, held_refund
-from tests.work.manual_worker import claim_task
+from tests.work.manual_worker import claim_task, finish_task
 
 pytestmark = pytest.mark.integration
 
@@ -54,6 +54,44 @@ def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("No matching task was found.")
     tab.open("/tasks?since=yesterday")
     expect(tab.content).to_contain_text("'yesterday' is not a time.")
+
+
+def test_tasks_are_found_by_their_arguments(client: Client, tab: Tab) -> None:
+    """The search keeps its text across tabs, matches no secret, and offers no bulk cancel."""
+    succeeded = client.tasks.enqueue("charge", {"order": "A-123"}).id
+    end(client, succeeded, "succeeded")
+    retrying = client.tasks.enqueue("ship", unique="a-123").id
+    finish_task(client, claim_task(client, "ship"), "retry", failure("no courier"), 3_600_000)
+    client.tasks.enqueue("ship", {"order": "A-124", "password": "A-123"})
+    ids = tab.rows("Tasks").locator(".id")
+    tab.open("/tasks")
+
+    tab.page.get_by_role("textbox", name="Argument or key").fill("a-123")
+    tab.follow(tab.button("Filter"))
+
+    expect(ids).to_have_text([retrying, succeeded])
+    expect(tab.content).to_contain_text("the search is complete. Secrets, expired arguments and")
+    expect(tab.button("Cancel all that match")).to_have_count(0)
+    tab.check_accessibility()
+    tab.follow(tab.link("Retrying"))
+    expect(ids).to_have_text([retrying])
+    assert "q=a-123" in tab.page.url
+    tab.page.set_viewport_size({"width": 390, "height": 844})
+    tab.check_accessibility()
+
+
+def test_a_long_search_is_continued(client: Client, tab: Tab) -> None:
+    """One page looks at up to 10,000 tasks, and says that the search has not reached the end."""
+    oldest = client.tasks.enqueue("ship", {"order": "A-123"})
+    client.tasks.enqueue_many([("ship", {})] * 10_100)
+
+    tab.open("/tasks?state=ready&q=A-123")
+
+    expect(tab.content).to_contain_text("No matching task was found.")
+    expect(tab.content).to_contain_text("the search has not reached the end")
+    tab.follow(tab.link("Search further"))
+    expect(tab.rows("Tasks").locator(".id")).to_have_text([oldest.id])
+    expect(tab.content).to_contain_text("more tasks; the search is complete")
 
 
 def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> None:

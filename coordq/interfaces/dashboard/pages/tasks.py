@@ -33,8 +33,9 @@ from coordq.interfaces.task_history import (
     with_plan_items,
 )
 from coordq.interfaces.text_format import json_text
+from coordq.interfaces.text_search import describe_search, text_filter
 from coordq.work.tasks.builtin_names import PLAN, VERDICT
-from coordq.work.tasks.model import HELD, TaskState
+from coordq.work.tasks.model import HELD, RETRYING, TaskState
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.model import Verdict
@@ -63,17 +64,20 @@ class _Span:
 
 
 def _tasks(visit: Visit) -> Context:
-    tabs = {"": "All"} | {str(state): state.capitalize() for state in (*TaskState, HELD)}
+    tabs = {"": "All"} | {str(state): state.capitalize() for state in (*TaskState, RETRYING, HELD)}
     return {"tabs": tabs, "found": visit.attempt(_find, visit)}
 
 
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
+    if text := visit.params["q"].strip():
+        filters["where"] = text_filter(visit.client, text)
     page = visit.client.tasks.list(large_results=False, **filters, **paging(visit))
     is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
     oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
     return task_list(visit, page, filters) | {
         "is_filtered": bool(filters),
+        "search": text and describe_search(page, is_first_page=not visit.params["cursor"]),
         "oldest": oldest,
         "history_start_ms": history_start_ms(visit.client, filters.get("state")),
     }

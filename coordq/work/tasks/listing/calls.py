@@ -107,6 +107,11 @@ def get_specs(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
     return Call("tasks/get_records", shard, ("spec", *ids), get_records(shard, ids).read)
 
 
+def get_with_arguments(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
+    """Like `get_records` without large results, but also reads arguments of more than 2 KiB."""
+    return Call("tasks/get_records", shard, ("args", *ids), get_records(shard, ids).read)
+
+
 def _read_listed(task_id: str, record: bytes | None) -> Task | None:
     try:
         return None if record is None else read_task(task_id, record)

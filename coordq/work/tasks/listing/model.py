@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_is_text
 from coordq.work.tasks import arguments
-from coordq.work.tasks.model import HELD, Task, TaskState
+from coordq.work.tasks.model import HELD, RETRYING, Task, TaskState
 from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
 
@@ -63,17 +63,27 @@ class Selection:
     error: str = ""
     group: str = ""
     held: bool = False
+    retrying: bool = False
     worker: str = ""
     """Selects the tasks claimed by this worker. Applies only to running tasks."""
 
     def matches_state(self, task: Task) -> bool:
         """Returns whether a task passes the filter `state`."""
+        if self.retrying:
+            return _waits_for_retry(task)
         return task.held if self.held else self.state in {None, task.state}
 
     def matches_error(self, kind: str, message: str) -> bool:
         """Returns whether an error passes the filters `error` and `group`."""
         has_text = self.error in f"{kind}: {message}".casefold()
         return has_text and (not self.group or self.group == group_key(kind, message))
+
+
+def _waits_for_retry(task: Task) -> bool:
+    if task.state is not TaskState.SCHEDULED or not task.error:
+        return False
+    # Held and rerouted tasks have an error too, but they wait for a worker with other code.
+    return not task.held and "rerouted_to" not in task.error
 
 
 def select(
@@ -94,6 +104,7 @@ def select(
         0 if since is None else to_unix_ms(since, "since"),
         NEVER_MS if until is None else to_unix_ms(until, "until"),
         held=state == HELD,
+        retrying=state == RETRYING,
     )
 
 

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf, isfinite
 from typing import Final
@@ -97,6 +97,8 @@ class AsyncTaskSearch:
         """The scan cost so far, which is compared with `max_scanned`. See _CALL_WORK."""
         self.large_results = True
         """Whether pages include large results. If False, they are left out."""
+        self.where: Callable[[Task], bool] | None = None
+        """An additional filter, which is called with the tasks that pass the other filters."""
 
     @property
     def is_exhausted(self) -> bool:
@@ -150,14 +152,27 @@ class AsyncTaskSearch:
 
     async def _scan(self, source: Source, limit: int) -> Scan:
         position = self._positions[source]
-        # Request one extra row, to find out whether there is a next page.
+        needs_records = self.where is not None or self._wanted.retrying
+        # Request one extra row, to find out whether there is a next page. A filter that needs the
+        # records may reject most rows, so it gets as many as one call returns.
+        want = PAGE if needs_records else limit + 1
         call = calls.list_tasks(
-            source, self._wanted, position=position, want=limit + 1, errors=self._errors
+            source, self._wanted, position=position, want=want, errors=self._errors
         )
         scan = await self._engine.run(call)
         self._scanned += scan.scanned
         self._work += scan.scanned if scan.position is None else max(scan.scanned, _CALL_WORK)
-        return scan
+        return await self._filter_by_records(scan) if needs_records else scan
+
+    async def _filter_by_records(self, scan: Scan) -> Scan:
+        """Applies the filters that the scripts cannot apply.
+
+        This happens before the scans are merged, so that only matching rows fill a page.
+        """
+        where = self.where
+        tasks = await self._load(scan.rows, with_arguments=where is not None)
+        matching = {task.id for task in tasks if where is None or where(task)}
+        return scan._replace(rows=[row for row in scan.rows if row.id in matching])
 
     def _advance(self, positions: Mapping[Source, Position | None]) -> None:
         for source, position in positions.items():
@@ -177,23 +192,31 @@ class AsyncTaskSearch:
             if position == START:
                 self._positions[source] = calls.dead_letters_up_to(failed_ms)
 
-    async def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
+    async def _load(self, rows: Sequence[ScanRow], *, with_arguments: bool = False) -> list[Task]:
         """Reads each row's task, skipping tasks that were deleted or are now in another state."""
-        tasks = await self._read_records(rows)
+        tasks = await self._read_records(rows, with_arguments=with_arguments)
         tasks |= await self._with_due_times(tasks.values())
         in_order = (tasks.get(row.id) or calls.expired_task(row) for row in rows)
         return [task for task in in_order if task and self._wanted.matches_state(task)]
 
-    async def _read_records(self, rows: Sequence[ScanRow]) -> dict[str, Task]:
+    async def _read_records(
+        self, rows: Sequence[ScanRow], *, with_arguments: bool
+    ) -> dict[str, Task]:
         """Returns the tasks that still have a record, by id."""
         found: dict[str, Task] = {}
         for shard in {row.shard for row in rows}:
             unread = [row.id for row in rows if row.shard == shard]
             while unread:
-                call = calls.get_records(shard, unread[:PAGE], large=self.large_results)
+                if with_arguments:
+                    call = calls.get_with_arguments(shard, unread[:PAGE])
+                else:
+                    call = calls.get_records(shard, unread[:PAGE], large=self.large_results)
                 tasks = await self._engine.run(call)
                 found |= {task.id: task for task in tasks if task}
                 del unread[: len(tasks)]
+                # Count each full reply, so that `max_scanned` also limits the bytes that are read.
+                if unread:
+                    self._work += _CALL_WORK
         return found
 
     async def _with_due_times(self, tasks: Iterable[Task]) -> dict[str, Task]:

@@ -58,9 +58,11 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.resume.model import ResumeRecord
 
-STATES: Final = (*UNFINISHED, "held", "succeeded", "failed", "cancelled")
+STATES: Final = (*UNFINISHED, "retrying", "held", "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
 LIMIT_MAX: Final = 100_000
+SEARCHED_MAX: Final = 100_000
+"""How many tasks `--search` scans for one page, which takes several seconds."""
 FOLLOW_INTERVAL_S: Final = 0.3
 _id_argument = click.argument("task_id", type=ID, metavar="ID")
 state_option = option("--state -s", "Only tasks in this state.", choices=STATES)
@@ -82,6 +84,7 @@ filter_options = option_group(
 @click.command("list", cls=CLICommand)
 @state_option
 @filter_options
+@option("--search TEXT", "Only tasks with this text in their arguments, or as their unique key.")
 @limit_option(LIMIT_MAX)
 @cursor_option
 def list_command(cli: GlobalOptions, **options: Any) -> None:
@@ -92,9 +95,20 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
     expired.
 
     A scheduled task is shown as held if it waits for code that matches its journal. --state held
-    lists these tasks, even while a worker is replaying them.
+    lists these tasks, even while a worker is replaying them. --state retrying lists the scheduled
+    tasks that wait for a retry after an error.
+
+    --search ignores case in the arguments, but a unique key must be given exactly and in full. It
+    never matches a secret, and looks at up to 100,000 tasks for one page.
     """
-    print_page(cli, cli.client.tasks.list, read_filters(cli, options))
+    from coordq.interfaces.text_search import describe_search, text_filter
+
+    filters = read_filters(cli, options)
+    if text := filters.pop("search", ""):
+        filters |= {"where": text_filter(cli.client, text), "max_scanned": SEARCHED_MAX}
+    page = print_page(cli, cli.client.tasks.list, filters)
+    if text:
+        print_text(describe_search(page, is_first_page="cursor" not in filters), err=True)
     if not cli.json and (since_ms := history_start_ms(cli.client, options["state"])):
         print_text(f"The history of ended tasks reaches back to {format_time(since_ms)}.", err=True)
 
@@ -128,18 +142,22 @@ def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
     return read_filters(cli, filters | {"older_than": timedelta()})
 
 
-def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[str, Any]) -> None:
-    """Print a page of tasks, and on stderr how to get the next one."""
+def print_page(
+    cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[str, Any]
+) -> TaskPage:
+    """Prints and returns a page of tasks, and says on stderr how to get the next one."""
     from coordq.interfaces.masking import mask_tasks
 
     page = find(**options)
-    cli.print_table(mask_tasks(cli.client, page), TASK_COLUMNS, empty="There are no tasks.")
+    empty = "No matching task was found." if "where" in options else "There are no tasks."
+    cli.print_table(mask_tasks(cli.client, page), TASK_COLUMNS, empty=empty)
     if page.cursor:
         # Print relative times such as `--since 2h` as absolute times. The cursor works only with
         # identical filters, and "2h" would mean a later time in the next command.
         times = [f"--{key} {value} " for key, value in options.items() if isinstance(value, float)]
         more = f"For the next page add: {''.join(times)}--cursor {page.cursor}"
         print_text(f"Showing {pluralize(len(page), 'task')}. {more}", err=True)
+    return page
 
 
 @click.command("show", cls=CLICommand)
