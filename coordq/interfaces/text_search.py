@@ -6,6 +6,7 @@ It matches only masked text. Otherwise a user could guess a secret one character
 from __future__ import annotations
 
 import json
+import re
 import unicodedata
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -24,9 +25,11 @@ if TYPE_CHECKING:
 def text_filter(client: Client, text: str) -> Callable[[Task], bool]:
     """Returns a `where` filter for tasks with `text` in their arguments, or as their key."""
     # Arguments are searched as JSON, which escapes quotes and backslashes. Accept both a value as
-    # the user knows it, and a piece of JSON such as `"order":123`.
+    # the user knows it, and a piece of JSON such as `"order": 123`, with or without the space.
+    text = text.strip()
     escaped = _as_json(text)[1:-1]
-    spellings = {_fold(text), _fold(escaped)}
+    compact = re.sub(r'(?<=":)\s+|(?<=,)\s+(?=")', "", text)
+    spellings = {_fold(text), _fold(escaped), _fold(compact)}
 
     def matches(task: Task) -> bool:
         # Skip the unique key too, since only the arguments can tell whether it holds a secret.
@@ -51,7 +54,8 @@ def describe_search(page: TaskPage, *, is_first_page: bool) -> str:
     amount = pluralize(page.scanned, "task" if is_first_page else "more task")
     rest = "the search has not reached the end" if page.cursor else "the search is complete"
     skipped = "Secrets, expired arguments and arguments in the blob store were not searched."
-    return f"Looked at about {amount}; {rest}. {skipped}"
+    keys = "A unique key matches only in full, and only for a task without secrets."
+    return f"Looked at about {amount}; {rest}. {skipped} {keys}"
 
 
 def _as_json(value: object) -> str:

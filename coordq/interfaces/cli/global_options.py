@@ -123,8 +123,8 @@ class GlobalOptions:
             if engine.execute(shard, "EXISTS", *(root + name for name in _SIGNS_OF_USE)):
                 return
         warning = (
-            f"coordq: No worker has used the private Redis {engine.address}. If your application "
-            "uses another Redis, pass --url and --namespace, or set COORDQ_URL."
+            f"coordq: No worker has used this project's private Redis at {engine.address}. If your "
+            "application uses another one, pass --url and --namespace, or set COORDQ_URL."
         )
 
         def warn_after_success() -> None:

@@ -113,10 +113,17 @@ class _Dashboard:
         path = request.scope["path"].removeprefix(prefix)
         can_write = caller.can_write and not self._read_only
         can_approve = caller.can_approve and not self._read_only
-        visit = Visit(
-            self._client, self._cache, prefix, path, params, can_write, caller.name, can_approve
+        return Visit(
+            self._client,
+            self._cache,
+            prefix,
+            path,
+            params,
+            can_write,
+            caller.name,
+            can_approve,
+            listed_tasks=caller.tasks or (),
         )
-        return replace(visit, listed_tasks=caller.tasks or ())
 
     async def show(self, page: Page, request: Request) -> Response:
         """Sends a whole page, or only its content when an open page asks for an update.

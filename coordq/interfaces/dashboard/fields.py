@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Final
 
 from coordq.base.json_fields import read_json
@@ -16,6 +19,8 @@ FIELD_PREFIX: Final = "arg:"
 """Marks the form parameters that hold arguments. They may be secret, so they are never logged."""
 OMITTED: Final = object()
 """The value of an argument that is not passed, so that the task's default applies."""
+_PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
+"""These would otherwise be sent as strings, and the string "False" is true."""
 
 
 @dataclass(slots=True)
@@ -75,10 +80,12 @@ class Field:
             raise InvalidArguments(f"Replace {MASK} with the secret that it stands for.")
         if self.is_secret and self.was_masked and not typed:
             raise InvalidArguments("Secrets are not copied. Type this one again.")
-        if typed == self.text and (self.original is not OMITTED or not self.is_required):
+        is_unchanged = typed == self.text.replace("\r\n", "\n")
+        if is_unchanged and (self.original is not OMITTED or not self.is_required):
             return self.original
         if typed:
-            return typed if self.is_string else _read_value(typed)
+            is_number = self.types == ["number", "string"] and _is_exact_number(typed)
+            return typed if self.is_string and not is_number else _read_value(typed)
         if {"type": "null"} in self.schemas:
             return None
         if self.is_string and self.text:  # The user has emptied the field on purpose.
@@ -89,12 +96,27 @@ class Field:
 
 
 def _read_value(text: str) -> Any:
+    if in_json := _PYTHON_WORDS.get(text.strip()):
+        raise InvalidArguments(f'Write {in_json}, or "{text.strip()}" for a string.')
     try:
-        return read_json(text)
+        read_json(text)
     except ValueError as error:
         if text.lstrip().startswith(("[", "{", '"')):
             raise InvalidArguments(f"This is not valid JSON: {error}.") from None
         return text  # A plain word needs no quotes. Validation rejects it if it is no string.
+    return json.loads(text, parse_float=_read_float)
+
+
+def _read_float(text: str) -> float:
+    if Decimal(text) != Decimal(repr(float(text))):
+        raise InvalidArguments("A number has too many digits. Put it in quotes to keep them.")
+    return float(text)
+
+
+def _is_exact_number(text: str) -> bool:
+    """Returns whether a text is a number that JSON would write with the same digits."""
+    is_number = re.fullmatch(r"-?(0|[1-9]\d{0,15})(\.\d+)?", text, re.ASCII)
+    return bool(is_number) and repr(read_json(text)) == text
 
 
 def make_fields(

@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any
 from markupsafe import Markup
 
 from coordq.base.content_hash import digest
-from coordq.base.ids import new_id
+from coordq.base.ids import new_id, shard_of
 from coordq.base.masking import is_secret_name, mask_fields, mask_texts, secret_texts
+from coordq.engine import keys
+from coordq.engine.codes import LENGTH
 from coordq.errors import CoordqError, DuplicateTask, InvalidArguments, InvalidInput
 from coordq.interfaces.dashboard.fields import FIELD_PREFIX, OMITTED, make_fields
 from coordq.interfaces.dashboard.page import Question, Visit
@@ -47,7 +49,6 @@ class TaskForm:
         self._secret_names = names_in_headers(definition.options.get("headers"))
         args = masked_args = None
         if original := self._original:
-            _check_unique_key(original, is_declared="unique" in definition.options)
             self._secret_names |= names_in_headers(original.spec.headers)
             args = original.args
             masked_args = TaskMask(client, original).task().args
@@ -112,9 +113,10 @@ class TaskForm:
         options = with_header(self._options, self._secret_names)
         all_options = self._catalog.resolve(self._name, options)
         # The builder chooses an ID on the shard that the task's unique key and limits require.
-        fresh_id = TaskBuilder(shards).build(self._name, args, all_options).id
+        request = TaskBuilder(shards).build(self._name, args, all_options)
+        self._check_unique_key(request.template.spec.unique, args)
         key = digest(self._form_id, self._name, args)
-        reserved = client.engine.run(reserve_task(key, KeyReservation(key, fresh_id), shards))
+        reserved = client.engine.run(reserve_task(key, KeyReservation(key, request.id), shards))
         handle = client.tasks.enqueue(self._name, args, id=reserved.task_id, **options)
         if handle.created:
             return handle.id
@@ -122,6 +124,21 @@ class TaskForm:
         if all_options.get("on_duplicate") in {"replace", "debounce", "keep-last"}:
             message += " If that task was still waiting, it now has these arguments."
         raise DuplicateTask(message, id=handle.id)
+
+    def _check_unique_key(self, own_key: str, args: dict[str, Any]) -> None:
+        """Protects a key that was passed to `enqueue`. A copy lacks it, since it is hashed."""
+        original = self._original
+        if original is None or original.spec.unique in {"", None, own_key}:
+            return
+        if own_key and args != original.args:  # The decorator has made a key of other arguments.
+            return
+        engine = self._visit.client.engine
+        shard = shard_of(original.id)
+        key = keys.unique(keys.root(engine.namespace, shard), original.spec.unique)
+        if holder := engine.execute(shard, "GET", key):
+            holder_id = holder[: LENGTH.ID].decode()
+            message = f"No new task was started, because task {holder_id} holds the unique key."
+            raise DuplicateTask(message, id=holder_id)
 
     def _reject(self, args: dict[str, Any], problem: str) -> Question:
         """Returns the form with its errors, and with what the user has typed except for secrets."""
@@ -136,7 +153,9 @@ class TaskForm:
                 field.was_masked |= shown != value  # The form then asks for the secret again.
                 field.text = typed if shown == value else field.format(shown)
             # Text that was not parsed cannot be masked, so it is dropped if it may hold a secret.
-            elif not (field.is_secret or self._names_a_secret(typed)):
+            elif field.is_secret or self._names_a_secret(typed):
+                field.was_masked |= bool(typed)
+            else:
                 field.text = mask_texts(typed, secrets)
         return self.dialog(mask_texts(problem, secrets))
 
@@ -161,10 +180,3 @@ def _kept_options(original: Task) -> dict[str, Any]:
     if readings := spec.headers.get(ambiguous_values.HEADER):
         options["headers"] = {ambiguous_values.HEADER: readings}
     return options
-
-
-def _check_unique_key(original: Task, *, is_declared: bool) -> None:
-    """Protects a key that was passed to `enqueue`. Redis has only its hash, so a copy lacks it."""
-    if original.spec.unique and not is_declared and not original.state.ended:
-        message = "This task holds a unique key. Wait for it to end or cancel it, then copy it."
-        raise DuplicateTask(message, id=original.id)

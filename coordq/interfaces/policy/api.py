@@ -324,8 +324,9 @@ class CallerPolicy:
         """Checks the plan of a claimed item, whose task has no tenant even if the plan has one."""
         if task.queue != PLAN_ITEMS_QUEUE or self.caller.tenant or not self.caller.is_restricted:
             return True
-        plan = (task.args or {}).get("plan")
-        return isinstance(plan, str) and await self.may_use_plan(plan)
+        if not isinstance(task.args, dict):  # The arguments are gone, or were not loaded.
+            return False
+        return "plan" not in task.args or await self.may_use_plan(str(task.args["plan"]))
 
     async def may_use_plan(self, name: str) -> bool:
         """Returns False if the caller is restricted, and the plan has run for a tenant."""

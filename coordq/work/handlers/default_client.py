@@ -73,10 +73,12 @@ def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) 
     """
     url = None if url is None else str(url)
     parse(url, namespace=namespace)  # Report an invalid URL now instead of at the first `delay`.
-    check_worker_address(url, namespace)
     given = {"url": url, "namespace": namespace}
     options = {name: value for name, value in given.items() if value is not None}
-    if options != configured_options and not worker_options:
+    if options == configured_options:
+        return
+    check_worker_address(url, namespace)
+    if not worker_options:
         configured_options.clear()
         configured_options.update(options)
         forget_clients()

@@ -153,6 +153,27 @@ def test_text_becomes_the_type_of_its_parameter(store: Client, server: Dashboard
     }
 
 
+def test_text_that_would_change_its_meaning_is_rejected(server: DashboardProcess) -> None:
+    """The string "False" is true, and a float has only about 16 digits."""
+    for text, advice in (("False", "Write false"), ("[12345678901234567.89]", "too many digits")):
+        assert advice in submit(server, {"zip_code": "1", "count": "1", "extra": text}, name="ship")
+
+
+def test_a_copy_is_refused_while_a_later_task_has_its_key(
+    store: Client, server: DashboardProcess
+) -> None:
+    """The key was passed to `enqueue`, and the original has ended."""
+    args = {"zip_code": "10115", "count": 1}
+    original = store.tasks.enqueue("ship", args, unique="parcel-5")
+    original.cancel()
+    holder = store.tasks.enqueue("ship", args, unique="parcel-5")
+    typed = {"zip_code": "10115", "count": "1"}
+
+    assert f"task {holder.id} holds the unique key" in submit(server, typed, id=original.id)
+    holder.cancel()
+    assert started(store, submit(server, typed, id=original.id))
+
+
 def test_all_errors_are_shown_at_once(store: Client, server: DashboardProcess) -> None:
     """The form keeps what was typed, and nothing is enqueued."""
     before = task_ids(store)
@@ -222,7 +243,8 @@ def test_a_taken_unique_key_is_reported(store: Client, server: DashboardProcess)
 
     assert f"task {holder.id} holds the unique key" in submit(server, {"order": "7"}, id=holder.id)
     assert started(store, submit(server, {"order": "8"}, id=holder.id)).args == {"order": 8}
-    assert "holds a unique key" in post(server, id=with_own_key.id)
+    typed = {"zip_code": "1", "count": "2"}
+    assert "holds the unique key" in submit(server, typed, id=with_own_key.id)
 
 
 def test_arguments_that_are_gone_are_not_copied(store: Client, server: DashboardProcess) -> None:
@@ -314,15 +336,18 @@ def test_a_copy_needs_its_secrets_again(
     tab.button("Start a copy").click()
 
     tab.dialog.get_by_label("retries").fill("5")
+    expect(tab.dialog.locator("textarea:invalid")).to_have_count(1)
+    tab.dialog.get_by_label("api_key").fill(MASK)
     tab.button("Start the task").click()
 
     expect(tab.dialog.locator("[aria-invalid]")).to_have_count(2)
     check_on_desktop_and_phone(tab)
     tab.dialog.get_by_label("account").fill(json.dumps(LOGIN["account"]))
-    tab.dialog.get_by_label("api_key").fill("key-0815")
+    tab.dialog.get_by_label("api_key").fill("key\n0815")
     tab.button("Start the task").click()
     copy = started(store, tab.toast.inner_text())
-    assert (copy.args, copy.queue, copy.spec.tenant) == (LOGIN | {"retries": 5}, "vip", "acme")
+    assert copy.args == LOGIN | {"retries": 5, "api_key": "key\n0815"}
+    assert (copy.queue, copy.spec.tenant) == ("vip", "acme")
 
 
 def test_unedited_arguments_come_back_unchanged(

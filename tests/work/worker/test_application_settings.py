@@ -43,6 +43,7 @@ def isolated() -> None:
 LOGGING_SCRIPT = """
 import coordq, logging, sys
 logging.getLogger("shop").addHandler(logging.FileHandler(sys.argv[1]))
+coordq.configure("redis://127.0.0.1:1")  # The argument `url` takes precedence.
 
 if __name__ == "__main__":
     queues = ["default", "mail"]
@@ -307,6 +308,26 @@ def test_the_set_up_of_the_script_of_run_worker_applies_to_tasks(
     assert "in strict order (with --queues default:1,mail:1 they take turns)" in done.stderr
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(("package", "imports"), [("shop", 2), ("tool", 1)])
+def test_run_worker_imports_only_the_main_module_of_the_application(
+    url: str, package: str, imports: int
+) -> None:
+    """Another package that is run with `python -m` may have no guard."""
+    for folder in ("shop", "tool"):
+        Path(folder).mkdir()
+        Path(folder, "__init__.py").touch()
+    Path("shop/tasks.py").write_text(TASKS.format(setup=""))
+    Path(package, "__main__.py").write_text(
+        "import coordq\nprint('set up', flush=True)\nif __name__ == '__main__':\n"
+        f"    coordq.run_worker('shop.tasks', url={url!r}, burst=True, processes=1)\n"
+    )
+
+    done = python("-m", package)
+
+    assert (done.returncode, (done.stdout + done.stderr).count("set up")) == (0, imports)
+
+
 def test_run_worker_rejects_mistakes_before_it_connects() -> None:
     """They are errors of Python, and not usage texts of the command."""
     with pytest.raises(InvalidOption, match="did you mean 'concurrency'"):
@@ -340,7 +361,7 @@ def test_a_command_says_that_it_has_fallen_back_to_an_unused_redis(first_use: st
     words = ["worker", "tasks.py", "--burst"] if first_use == "worker" else first_use.split()
 
     def says(*command: str) -> bool:
-        return "No worker has used the private Redis" in python("-m", "coordq", *command).stderr
+        return "No worker has used" in python("-m", "coordq", *command).stderr
 
     with coordq.connect():  # This keeps the embedded server running.
         assert says("queue", "pause", "mail")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import sys
 import threading
 from collections.abc import Mapping
@@ -52,13 +53,14 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
     words = []
     for name, value in options.items():
         words += _option_words(_find_option(worker_command, name), value)
-    words.append("--")
+    places: list[str] = []
     for target in targets:
-        words += _agent_targets(target) if isinstance(target, Agent) else [os.fspath(target)]
+        places += _agent_targets(target) if isinstance(target, Agent) else [os.fspath(target)]
+    words += "--", *places
     defaults = default_client.connect_defaults()
     names = ("url", "namespace", "consensus")
     exported = {name.upper(): defaults[name] for name in names if defaults.get(name)}
-    exported["WORKER_SCRIPT"] = _calling_script()
+    exported["WORKER_SCRIPT"] = _calling_script(places)
     settings.drop_service_addresses()
     try:
         with settings.for_children(exported):
@@ -73,8 +75,8 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
 def _check_caller() -> None:
     if default_client.worker_options:
         raise InvalidOption(
-            "run_worker() was called inside a worker, which imports your module again. Put the "
-            'call under `if __name__ == "__main__":`.'
+            "run_worker() was called inside a worker, which imports your script again. In the file "
+            'that you run, start the program under `if __name__ == "__main__":`.'
         )
     has_event_loop = False
     with suppress(RuntimeError):
@@ -86,16 +88,19 @@ def _check_caller() -> None:
         )
 
 
-def _calling_script() -> str:
-    """Returns the program's script and arguments as JSON, or "" if children must not import it."""
-    script = Path(getattr(sys.modules["__main__"], "__file__", ""))
-    # A tool that is run with `python -m` often has no guard, and has no set-up of the application.
-    is_tool = script.name == "__main__.py" and any(
-        one.endswith("-packages") for one in script.parts
-    )
-    if is_tool or not script.is_file():
+def _calling_script(targets: list[str]) -> str:
+    """Describes the program's script as JSON, or returns "" if children must not import it."""
+    main = sys.modules["__main__"]
+    script = Path(getattr(main, "__file__", ""))
+    if not script.is_file():
         return ""
-    return json.dumps([str(script.resolve()), *sys.argv[1:]])
+    # `python -m tool` runs somebody else's __main__.py, which often has no guard.
+    if script.name == "__main__.py" and (package := main.__package__):
+        packages = {re.split(r"[./:]", target)[0] for target in targets}
+        if package.partition(".")[0] not in packages:
+            return ""
+    argv = [str(script.resolve()), *sys.argv[1:]]
+    return json.dumps({"argv": argv, "configured": default_client.configured_options})
 
 
 def _find_option(command: click.Command, name: str) -> click.Option:

@@ -40,7 +40,7 @@ from coordq.base.content_hash import short_hash
 from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, invalid_agent, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent, handlers_and_listeners
-from coordq.work.handlers.default_client import check_worker_address
+from coordq.work.handlers.default_client import check_worker_address, configured_options
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
@@ -256,11 +256,14 @@ def _extend_path(targets: Sequence[_Target]) -> None:
 
 
 def _import_calling_script() -> None:
-    """Imports the script that has called `run_worker`, if any, as `multiprocessing` does."""
-    if not (command_line := settings.get("WORKER_SCRIPT")):
+    """Imports the script that has called `run_worker`, if any, for its set-up."""
+    if not (description := settings.get("WORKER_SCRIPT")):
         return
+    caller = json.loads(description)
+    # `run_worker` has seen this call of `configure`, and its own arguments take precedence.
+    configured_options.update(caller["configured"])
     own_arguments = sys.argv
-    sys.argv = json.loads(command_line)  # The script may parse its arguments outside its guard.
+    sys.argv = caller["argv"]  # The script may parse its arguments outside its guard.
     script = Path(sys.argv[0])
     try:
         if script.suffix == ".py" and "." not in script.stem:
