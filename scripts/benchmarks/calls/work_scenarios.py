@@ -430,7 +430,7 @@ async def large_queues(run: ScenarioRun) -> None:
 
 @with_values
 async def search(run: ScenarioRun) -> None:
-    """Searches the arguments of all tasks, and looks for retries among the delayed ones."""
+    """Searches the arguments of tasks in all states, and looks for retries."""
     tasks = run.client.tasks
     wanted = await tasks.enqueue("other", {"order": run.name}, queue=run.name)
     await tasks.enqueue_many(run.items(), queue=run.name)
@@ -438,8 +438,9 @@ async def search(run: ScenarioRun) -> None:
     def is_wanted(task: coordq.Task) -> bool:
         return task.args == {"order": run.name}
 
-    # The run with large values need not read the million small tasks again.
-    page = await tasks.list(where=is_wanted, queue=run.name if run.large else "")
+    # Read a few of the dashboard's pages. Measuring a search to its end takes many minutes.
+    await tasks.list(where=is_wanted, max_scanned=30_000)
+    page = await tasks.list(where=is_wanted, queue=run.name)
     if [task.id for task in page] != [wanted.id]:
         raise AssertionError(f"the search found {len(page)} tasks instead of one")
     await tasks.list(state="retrying", max_scanned=10_000)
