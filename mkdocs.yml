@@ -55,6 +55,7 @@ plugins:
 nav:
   - index.md
   - Start:
+      - start/install.md
       - Tutorial:
           - tutorial/first-task.md
           - tutorial/failures.md

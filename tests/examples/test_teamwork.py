@@ -104,7 +104,7 @@ def test_the_rework_survives_a_kill(
     handle = client.plans.run("notes")
     runs = handle.result(120)
 
-    assert client.tasks.result(runs["ship"]) == "Shipped after review-2: Notes with an example"
+    assert client.tasks.result(runs["ship"]) == "Shipped after round 2: Notes with an example"
     assert len((tmp_path / "calls").read_text().split()) == 2
     names = [client.tasks.get(run).name for run in client.tasks.children(handle.id).values()]
     assert sorted(names) == ["review", "review", "ship", "write", "write"]

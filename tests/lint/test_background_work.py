@@ -54,6 +54,7 @@ def test_only_read_json_parses_stored_json() -> None:
         "integrations/rq/requirements.py",
         "integrations/rq/worker/find_redis.py",
         "interfaces/cli/task_arguments.py",
+        "interfaces/dashboard/fields.py",
         "work/worker/child/containment/isolated_main.py",
         "work/worker/child/containment/isolated_process.py",
         "work/process/logs.py",

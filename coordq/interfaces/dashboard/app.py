@@ -225,7 +225,7 @@ def _act(visit: Visit) -> str:
     if isinstance(outcome, Question):
         _log.warning("%r could not %s %.2000r: %r", visit.user, name, facts, outcome.problem)
         return _render_dialog(visit, params, outcome)
-    _log.info("%r did %s %.2000r: %r", visit.user, name, facts, outcome)
+    _log.info("%r did %s %.2000r: %r", visit.user, name, facts, str(outcome))
     return _render("feedback.html", outcome=outcome)
 
 

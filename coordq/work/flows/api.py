@@ -38,8 +38,8 @@ from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
+from coordq.work.tasks.arguments import ExplainsCeleryNames
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import DEFAULTS, current_budgets

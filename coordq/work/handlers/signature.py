@@ -37,7 +37,7 @@ from coordq.work.tasks.argument_errors import (
     invalid_argument,
     no_such_parameter,
 )
-from coordq.work.tasks.celery_names import ExplainsCeleryNames
+from coordq.work.tasks.arguments import ExplainsCeleryNames
 from coordq.work.tasks.model_values import ModelConverter, has_model_type
 from coordq.work.tasks.round_trip import ValueChanged
 from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields

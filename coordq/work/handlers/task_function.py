@@ -31,7 +31,7 @@ from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.celery_names import ExplainsCeleryNames
+from coordq.work.tasks.arguments import ExplainsCeleryNames
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import DEPENDS_ON, NAMES

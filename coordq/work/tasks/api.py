@@ -40,6 +40,7 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.tasks import arguments, operations
+from coordq.work.tasks.arguments import ExplainsCeleryNames
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
@@ -47,7 +48,6 @@ from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.celery_names import ExplainsCeleryNames
 from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select

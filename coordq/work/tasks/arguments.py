@@ -1,9 +1,12 @@
-"""Validates API method arguments other than task options, before anything is sent to Redis."""
+"""Validates API method arguments other than task options, before anything is sent to Redis.
+
+It also rejects the names that users of Celery expect on a handle.
+"""
 
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coordq.base.names import check_choice, check_name, invalid_name
 from coordq.errors import InvalidOption
@@ -12,6 +15,35 @@ from coordq.work.tasks.option_values import to_seconds
 
 _POSITION: Final = re.compile(r"\$\Z|[0-9]{1,19}(-[0-9]{1,19})?\Z")
 _CLAIMANT: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,199}\Z")
+_INSTEAD_OF_CELERY: Final = {
+    "get": "handle.result(timeout=...) waits for the result, and handle.describe() does not wait",
+    "wait": "use handle.result(timeout=...)",
+    "join": "use handle.result(timeout=...)",
+    "ready": "use handle.describe().state.ended",
+    "successful": 'use handle.describe().state == "succeeded"',
+    "failed": 'use handle.describe().state == "failed"',
+    "state": "use handle.describe().state",
+    "status": "use handle.describe().state",
+    "info": "use handle.describe().progress, .result or .error",
+    "traceback": "use handle.describe().error",
+    "revoke": "use handle.cancel()",
+    "forget": "results expire by themselves, after the task's result_ttl",
+    "task_id": "use handle.id",
+}
+
+
+class ExplainsCeleryNames:
+    """The base class of handles, which says what to write for the attributes of an AsyncResult."""
+
+    __slots__ = ()
+
+    # Hide `__getattr__` from type checkers, which would otherwise accept every attribute.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _INSTEAD_OF_CELERY:
+                return object.__getattribute__(self, name)  # This raises the usual AttributeError.
+            raise AttributeError(f"A coordq handle has no {name!r}: {_INSTEAD_OF_CELERY[name]}.")
 
 
 def timeout(option: str, value: object) -> float | None:

@@ -12,6 +12,7 @@ from coordq import Agent, Client, Context, Quorum, connect, new_id
 from coordq.engine import keys
 from coordq.testing import InProcessWorker, run_burst
 from dashboard import sample
+from tests.coordination.plans.plan_fleet import make_cycle
 from tests.coordination.verdicts.running_judges import new_group
 from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
@@ -95,7 +96,8 @@ def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None
     with client.plans.open("large", me="ada") as plan:
         plan.update({f"i{number}": {"after": [f"i{number - 10}"]} for number in range(1000)})
     with client.plans.open("cycle", me="ada") as plan:
-        plan.update({"a": {"after": ["b"]}, "b": {"after": ["a"]}})
+        plan.update({"a": {}, "b": {}})
+    make_cycle(client, "cycle", "a", "b")
     client.plans.open("empty", me="ada").close()
 
     tab.open("/plans/show?name=large")

@@ -15,6 +15,7 @@ import pytest
 
 from coordq import Client, connect, connect_async
 from coordq.errors import InvalidArguments, InvalidOption, UnrecognizedData
+from coordq.testing import FakeContext
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.backoff import Backoff
@@ -81,7 +82,7 @@ def test_a_task_can_be_given_another_name() -> None:
 def test_a_task_can_still_be_called() -> None:
     """Tests call the plain function."""
     assert add(1) == 3
-    assert asyncio.run(fetch(None, "u")) == Page("u", datetime(2026, 1, 1, tzinfo=UTC))  # type: ignore[arg-type]
+    assert asyncio.run(fetch(FakeContext(), "u")) == Page("u", datetime(2026, 1, 1, tzinfo=UTC))
 
 
 def test_enqueue_sends_arguments_by_name_with_the_task_s_options(client: Client) -> None:

@@ -17,7 +17,6 @@ failed load removes the target's modules and restores `sys.path`.
 from __future__ import annotations
 
 import importlib
-import json
 import logging
 import os
 import re
@@ -37,6 +36,7 @@ from typing import TYPE_CHECKING, Final
 import coordq
 from coordq.base import features, settings
 from coordq.base.content_hash import short_hash
+from coordq.base.json_fields import read_json
 from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, invalid_agent, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent, handlers_and_listeners
@@ -259,7 +259,7 @@ def _import_calling_script() -> None:
     """Imports the script that has called `run_worker`, if any, for its set-up."""
     if not (description := settings.get("WORKER_SCRIPT")):
         return
-    caller = json.loads(description)
+    caller = read_json(description)
     # `run_worker` has seen this call of `configure`, and its own arguments take precedence.
     configured_options.update(caller["configured"])
     own_arguments = sys.argv
