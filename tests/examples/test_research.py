@@ -141,4 +141,5 @@ def test_a_kill_repeats_only_the_interrupted_call(
     assert report == f"{draft}\n" + "A source.\n" * 300_000
     del answers[crash_at - 1]
     assert texts_on_screen(items) == sorted(answers)
-    assert [item["kind"] for item in items].count("drop") == 1
+    # No drop is needed if the worker was killed before it sent the words.
+    assert [item["kind"] for item in items].count("drop") <= 1

@@ -38,6 +38,7 @@ async def respond(
         yield word
         await asyncio.sleep(0.01)
     if str(number) == os.environ.get("CRASH_AT"):
+        await asyncio.sleep(0.3)  # Readers get the words first, and then have to drop them.
         os.kill(os.getpid(), signal.SIGKILL)
 
     plan = LEAD_PLAN if len(info.function_tools) > 1 else ASSISTANT_PLAN
