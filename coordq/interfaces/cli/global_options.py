@@ -63,7 +63,7 @@ class GlobalOptions:
     """The value of --redis-timeout, or None if it was not given. See `timeout_s`."""
     consensus: str | None = None
     """The value of --consensus, for commands that use `consensus_option`."""
-    starts_a_team: bool = False
+    may_be_first_use: bool = False
     """Whether the command creates a plan or an agent, and so may be a namespace's first use."""
     _client: Client | None = None
 
@@ -109,7 +109,7 @@ class GlobalOptions:
             consensus=self.consensus,
         )
         self.extend_timeout(client.engine)
-        if is_fallback and not (ignored_setting or self.starts_a_team):
+        if is_fallback and not (ignored_setting or self.may_be_first_use):
             self._warn_if_unused(client)
         return client
 

@@ -72,7 +72,7 @@ class MessageAnnouncer:
     """Lets each new message end one waiting call of its receiver, even if it then stays unread."""
 
     def __init__(self) -> None:
-        self._announced: dict[str, list[tuple[int, int]]] = {}
+        self._announced: dict[str, set[tuple[int, int]]] = {}
         """For each agent with unread messages, the state of its channels when a wait last ended."""
 
     async def has_new_message(self, client: AsyncClient, agent: str) -> bool:
@@ -80,14 +80,15 @@ class MessageAnnouncer:
         if not await count_unread(client, agent):
             self._announced.pop(agent, None)
             return False
-        channels = []
+        channels = set()
         for name in (f"@{agent}", BROADCASTS):
             with suppress(NotFound):
                 channel = await client.bus.channel(name)
-                channels.append((channel.used_ms, channel.published))
+                channels.add((channel.used_ms, channel.published))
         earlier = self._announced.get(agent)
         self._announced[agent] = channels
-        return earlier is None or not set(channels) <= set(earlier)
+        # A new message changes its channel's state. A channel that has expired is no news.
+        return earlier is None or bool(channels - earlier)
 
 
 async def count_unread(client: AsyncClient, agent: str) -> int:

@@ -30,11 +30,11 @@ from coordq.interfaces.mcp.task_tools import task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, Wait, without_empty
 from coordq.interfaces.policy.plans import (
     check_edit,
-    check_plan,
+    check_plan_access,
     check_start,
     edit_lock,
-    sign_edits,
-    sign_plan,
+    mark_edits_as_restricted,
+    mark_plan_as_restricted,
 )
 from coordq.interfaces.policy.reporting import log_call
 
@@ -73,11 +73,11 @@ async def plan_show(
     if not plan:
         names = [summary.name for summary in await ctx.client.plans.list()]
         return {"plans": [name for name in names if await ctx.policy.may_use_plan(name)]}
-    await check_plan(ctx.policy, plan)
+    await check_plan_access(ctx.policy, plan)
     # Read the events before the plan, so that the plan is at least as new as the cursor.
     news = await _wait_for_events(ctx, plan, cursor, wait, ctx.agent_name(agent))
     copy = await ctx.client.plans.get(plan)
-    await check_plan(ctx.policy, plan, copy)
+    await check_plan_access(ctx.policy, plan, copy)
     waiting = waiting_items(copy)
     events = await _describe_events(ctx, copy, news)
     if item:
@@ -184,10 +184,10 @@ async def plan_edit(
     """
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
-    await check_plan(ctx.policy, plan)
+    await check_plan_access(ctx.policy, plan)
     async with edit_lock(ctx.client.engine, plan), await _open(ctx, plan, items, me) as replica:
-        await check_plan(ctx.policy, plan, replica)
-        sign_edits(ctx.policy, replica)
+        await check_plan_access(ctx.policy, plan, replica)
+        mark_edits_as_restricted(ctx.policy, replica)
         _check_after(replica, items)
         await check_edit(ctx.policy, replica, items)
         rounds = rounds_of(replica)
@@ -208,7 +208,7 @@ async def plan_edit(
                 if item.status in ENDED_STATUSES:
                     raise Conflict(f"Item {name!r} is {item.status}. To repeat it, set it to todo.")
                 options = await check_start(ctx.policy, item.to_dict())
-                sign_plan(ctx.policy, replica)
+                mark_plan_as_restricted(ctx.policy, replica)
                 started[name] = (await replica.start(item, **options)).id
             # Record this item's error instead of failing the whole call. The edits have already
             # been applied, and other items may have started.
@@ -271,7 +271,7 @@ async def claim_item(
     ctx: ToolContext, me: AgentView, plan: str, item: str, *, lease: float, wait: float
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims the given item or the next matching item. Returns its task and the tool's answer."""
-    await check_plan(ctx.policy, plan)
+    await check_plan_access(ctx.policy, plan)
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
         obstacle = readiness_error(replica, item, me) if item else None
         # Reject an item that cannot be claimed, unless the obstacle is an unmet dependency. Leave
@@ -280,7 +280,7 @@ async def claim_item(
             raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
 
         async def claim(pause_s: float) -> AsyncClaimedTask | None:
-            await check_plan(ctx.policy, plan, replica)
+            await check_plan_access(ctx.policy, plan, replica)
             task = await replica.claim(
                 item or ..., role=me.role, capabilities=me.capabilities, lease=lease
             )
@@ -288,7 +288,7 @@ async def claim_item(
             return task
 
         if task := await ctx.wait_for(claim, wait, agent=me.name):
-            sign_plan(ctx.policy, replica)
+            mark_plan_as_restricted(ctx.policy, replica)
             claimed = replica[task.args["item"]]
             # The round and the reason of a reopened item are in the claim's `predecessor`.
             hidden = dict.fromkeys(
@@ -303,13 +303,13 @@ async def claim_item(
         left.sort(key=lambda name: name in waiting)  # List blocking items before blocked items.
         shown = [item] if item else left[:REASONS_SHOWN]
         return None, without_empty(
-            note=_why_none(replica) if left else "No item is left to do.",
+            note=_why_no_item(replica) if left else "No item is left to do.",
             counts=dict(Counter(entry.status for entry in replica)),
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
 
 
-def _why_none(plan: AsyncPlan) -> str:
+def _why_no_item(plan: AsyncPlan) -> str:
     if classify_items(plan, {}).can_progress:
         return "No item is free for you now."
     return "The plan cannot continue. Tell the lead, and change it only if that is your job."

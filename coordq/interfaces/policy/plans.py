@@ -62,7 +62,7 @@ async def edit_lock(engine: AsyncEngine, plan: str) -> AsyncIterator[None]:
                 await engine.execute(shard, "DEL", key)
 
 
-async def check_plan(policy: CallerPolicy, name: str, plan: PlanView | None = None) -> None:
+async def check_plan_access(policy: CallerPolicy, name: str, plan: PlanView | None = None) -> None:
     """Raises Refused if the caller is restricted, and the plan or an item is for a tenant.
 
     Call this before opening the plan, and again with the opened `plan`.
@@ -75,7 +75,7 @@ async def check_plan(policy: CallerPolicy, name: str, plan: PlanView | None = No
         )
 
 
-def sign_edits(policy: CallerPolicy, plan: PlanView) -> None:
+def mark_edits_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
     """Makes the edits of a restricted caller keep the plan from running for a tenant later.
 
     The caller's items would otherwise run as that tenant, and could read the tenant's memory.
@@ -87,8 +87,8 @@ def sign_edits(policy: CallerPolicy, plan: PlanView) -> None:
         plan._replica.added_to_edits.append(write)  # noqa: SLF001 - not for applications
 
 
-def sign_plan(policy: CallerPolicy, plan: PlanView) -> None:
-    """Like `sign_edits`, for a restricted caller that starts or claims an item without an edit."""
+def mark_plan_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
+    """Like `mark_edits_as_restricted`, for a caller that only starts or claims an item."""
     if policy.caller.is_restricted:
         plan.register(RESTRICTED_EDITOR).set(policy.caller.name)
 

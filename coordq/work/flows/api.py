@@ -38,7 +38,7 @@ from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
-from coordq.work.tasks.arguments import ExplainsCeleryNames
+from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.option_values import to_seconds
@@ -62,7 +62,7 @@ FLOWS: Final[CompletionKind[str]] = CompletionKind(
 )
 
 
-class AsyncFlowHandle(ExplainsCeleryNames):
+class AsyncFlowHandle(BaseHandle):
     """A reference to a started flow, used to wait for, inspect, cancel or retry the flow."""
 
     __slots__ = ("_flows", "id")

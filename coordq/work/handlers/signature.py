@@ -37,7 +37,7 @@ from coordq.work.tasks.argument_errors import (
     invalid_argument,
     no_such_parameter,
 )
-from coordq.work.tasks.arguments import ExplainsCeleryNames
+from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.model_values import ModelConverter, has_model_type
 from coordq.work.tasks.round_trip import ValueChanged
 from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
@@ -636,4 +636,4 @@ def _is_or_has_handle(value: object) -> bool:
     """Returns whether a result is what `delay` returns, or a collection of such handles."""
     inner = value.values() if isinstance(value, dict) else value
     parts = inner if isinstance(inner, list | tuple | ValuesView) else [value]
-    return any(isinstance(part, ExplainsCeleryNames) for part in parts)
+    return any(isinstance(part, BaseHandle) for part in parts)

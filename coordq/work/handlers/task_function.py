@@ -31,7 +31,7 @@ from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.arguments import ExplainsCeleryNames
+from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import DEPENDS_ON, NAMES
@@ -73,7 +73,7 @@ _INSTEAD_OF_CELERY: Final = {
 H = TypeVar("H", bound="TaskHandle[Any] | AsyncTaskHandle[Any]")
 
 
-class _Typed(ExplainsCeleryNames, Generic[H]):
+class _Typed(BaseHandle, Generic[H]):
     """The attributes shared by sync and async typed handles. None of them calls Redis."""
 
     __slots__ = ("_handler", "_has_default_client", "_raw")

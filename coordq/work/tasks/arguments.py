@@ -32,7 +32,7 @@ _INSTEAD_OF_CELERY: Final = {
 }
 
 
-class ExplainsCeleryNames:
+class BaseHandle:
     """The base class of handles, which says what to write for the attributes of an AsyncResult."""
 
     __slots__ = ()

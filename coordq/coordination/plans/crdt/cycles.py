@@ -34,11 +34,12 @@ def check_no_new_cycle(generation: PlanGeneration, writes: Sequence[FieldWrite])
         return
     awaited = set[str]().union(*new_inputs.values())
     # An item for which nothing waits is in no cycle. So appending to a long chain needs no search.
-    suspects = [item for item in new_inputs if item in awaited or graph.of(item)]
+    suspects = [item for item in new_inputs if item in awaited or graph.dependents_of(item)]
     new_inputs |= {write.item: [] for write in writes if write.removes_item}
     for group in _find_groups(suspects, lambda item: new_inputs.get(item, graph.inputs_of(item))):
         for item in new_inputs.keys() & group:
-            if set(new_inputs[item]).difference(graph.inputs_of(item)).intersection(group):
+            added = set(new_inputs[item]).difference(graph.inputs_of(item))
+            if added.intersection(group):
                 raise Refused(
                     f"The items {shorten(', '.join(group), 200)} would wait for each other, so "
                     "none of them could start. Leave one of these dependencies out of `after`.",

@@ -19,7 +19,7 @@ class DependentsIndex:
         """For each item, the items that have ever had it in their `after`."""
         self._writes_read: int | None = None
 
-    def of(self, item: str) -> list[str]:
+    def dependents_of(self, item: str) -> list[str]:
         """Returns the items that have `item` in their `after`."""
         self._update()
         return [one for one in self._candidates.get(item, ()) if item in self.inputs_of(one)]

@@ -40,7 +40,7 @@ from coordq.coordination.plans.crdt.rebase import (
     repeated,
 )
 from coordq.coordination.plans.crdt.rework import events_of, reorders_items, rework_writes
-from coordq.coordination.plans.crdt.send_back import plan_reopening
+from coordq.coordination.plans.crdt.send_back import resolve_reopening
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
@@ -246,7 +246,7 @@ class Replica:
                 )
             writes = [check_write(write) for write in writes]
             if self.me.startswith("task:"):
-                writes, not_repeated = self._changing(writes), list[str]()
+                writes, not_repeated = self._effective_writes(writes), list[str]()
             else:
                 writes, not_repeated = self._complete_edit(writes)
             if not writes:
@@ -270,14 +270,14 @@ class Replica:
 
     def _complete_edit(self, given: Sequence[FieldWrite]) -> tuple[list[FieldWrite], list[str]]:
         """Applies the rules for an agent's edit. Returns its writes, and what `edit` returns."""
-        reopening = plan_reopening(self.generation, given, self.me)
-        if writes := self._changing(reopening.writes):
+        reopening = resolve_reopening(self.generation, given, self.me)
+        if writes := self._effective_writes(reopening.writes):
             check_no_new_cycle(self.generation, writes)
-            writes += list(rework_writes(self.generation.item, writes, reopening.repeated))
+            writes += list(rework_writes(self.generation.item, writes, reopening.interruptible))
             writes += self.added_to_edits
         return writes, reopening.not_repeated
 
-    def _changing(self, writes: Sequence[FieldWrite]) -> list[FieldWrite]:
+    def _effective_writes(self, writes: Sequence[FieldWrite]) -> list[FieldWrite]:
         return [one for one in writes if self._is_change(self.generation.item(one.item), one)]
 
     def _is_change(self, state: ItemState, write: FieldWrite) -> bool:

@@ -32,29 +32,29 @@ _NO_TASK: Final = "manual"
 
 
 def rework_writes(
-    states: Callable[[str], ItemState], writes: Sequence[FieldWrite], repeated: Container[str]
+    states: Callable[[str], ItemState], writes: Sequence[FieldWrite], interruptible: Container[str]
 ) -> Iterator[FieldWrite]:
     """Yields the extra writes that an edit needs to reopen an item or override its task.
 
     Raises Conflict if an item's task has already started and would ignore the edit.
 
     Args:
-        repeated: The items that may be reopened even though an agent has claimed them.
+        interruptible: The items that may be reopened even though an agent has claimed them.
     """
     by_item: dict[str, dict[str, FieldWrite]] = defaultdict(dict)
     for write in writes:
         by_item[write.item][write.field] = write
     for item, edited in by_item.items():
-        yield from _item_writes(states(item), edited, is_repeated=item in repeated)
+        yield from _item_writes(states(item), edited, is_interruptible=item in interruptible)
 
 
 def _item_writes(
-    state: ItemState, edited: Mapping[str, FieldWrite], *, is_repeated: bool
+    state: ItemState, edited: Mapping[str, FieldWrite], *, is_interruptible: bool
 ) -> Iterator[FieldWrite]:
     task_id = state.value("task_id")
     old_status = state.value("status", "todo")
     new_status = (edited["status"].value or "todo") if "status" in edited else None
-    is_sent_back = is_repeated and new_status == "todo"
+    is_sent_back = is_interruptible and new_status == "todo"
     if new_status == "todo" and is_started(state):
         yield from _next_round_writes(state)
     if task_id is None:
@@ -178,7 +178,9 @@ def reorders_items(edit: PlanEdit) -> bool:
 
 def events_of(edit: PlanEdit) -> Iterator[str]:
     """Yields an event for each item that an agent ends, blocks or removes by hand."""
-    for write in () if edit.by.startswith("task:") else edit.writes:
+    if edit.by.startswith("task:"):
+        return
+    for write in edit.writes:
         if write.field == "status" and write.value in (*ENDED_STATUSES, "blocked"):
             yield f"{write.item} {write.value} {edit.by}"
         elif write.removes_item:

@@ -25,13 +25,15 @@ class Reopening(NamedTuple):
 
     writes: list[FieldWrite]
     """The writes of the edit, with those for the items that are repeated too."""
-    repeated: set[str]
+    interruptible: set[str]
     """The items that may be reopened even though an agent has claimed them."""
     not_repeated: list[str]
     """The dependents that have started, and keep their outcome."""
 
 
-def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me: str) -> Reopening:
+def resolve_reopening(
+    generation: PlanGeneration, writes: Sequence[FieldWrite], me: str
+) -> Reopening:
     """Completes an edit by `me` that may reopen items. Raises NotFound for a misspelled item."""
     states = generation.item
     graph = generation.dependents
@@ -44,7 +46,7 @@ def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me:
     if not reopened:
         return Reopening(list(writes), set(), [])
 
-    dependents = reachable(reopened, graph.of)
+    dependents = reachable(reopened, graph.dependents_of)
     held = {item for item in reopened | dependents if _is_held(states(item), me)}
     inputs = reachable(held, graph.inputs_of)
     sent_back = reopened & inputs
@@ -65,8 +67,8 @@ def plan_reopening(generation: PlanGeneration, writes: Sequence[FieldWrite], me:
     others = dependents - between - statuses.keys() - removed
     not_repeated = sorted(item for item in others if _keeps_outcome(states(item)))
     # The editor may also reopen a parallel review of the work that it sends back.
-    repeated = held | sent_back | reachable(sent_back, graph.of)
-    return Reopening(completed, repeated, not_repeated)
+    interruptible = held | sent_back | reachable(sent_back, graph.dependents_of)
+    return Reopening(completed, interruptible, not_repeated)
 
 
 def _is_held(state: ItemState, me: str) -> bool:

@@ -34,7 +34,7 @@ class AsyncClaimedItem(AsyncClaimedTask):
         if item is None or item.round == 1:
             return facts
         earlier = await self._read_round(item.earlier_task_id) if item.earlier_task_id else None
-        return facts | _filled(round=item.round, reason=item.reason, earlier=earlier)
+        return facts | _without_empty(round=item.round, reason=item.reason, earlier=earlier)
 
     async def _read_round(self, task_id: str) -> dict[str, Any]:
         with suppress(NotFound):  # The task has expired.
@@ -42,7 +42,7 @@ class AsyncClaimedItem(AsyncClaimedTask):
             # The task of a worker may have secrets, or a name that the claimant may not read.
             if task.name == CLAIM_TASK:
                 progress = await self._client.tasks.progress(task_id) or {}
-                return _filled(
+                return _without_empty(
                     task_id=task_id,
                     agent=task.worker,
                     note=progress.get("message"),
@@ -61,5 +61,5 @@ class AsyncClaimedItem(AsyncClaimedTask):
         await super()._end(outcome, cost, leads_to)
 
 
-def _filled(**facts: Any) -> dict[str, Any]:
+def _without_empty(**facts: Any) -> dict[str, Any]:
     return {name: value for name, value in facts.items() if value not in (None, "")}

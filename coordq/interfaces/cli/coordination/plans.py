@@ -88,7 +88,7 @@ def plan_edit(
     # A misspelled name must not add a plan or an item that only has a status.
     must_exist = bool(given.keys() & {"reopen", "status"}) and "title" not in given
     edits = _read_edits(item, given)
-    cli.starts_a_team = not must_exist
+    cli.may_be_first_use = not must_exist
     author = me or user_name()
     try:
         plan = cli.client.plans.open(name, me=author, create=False)

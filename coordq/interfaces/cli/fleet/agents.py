@@ -136,7 +136,7 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     profile = given_options(options, capability="capabilities", task="tasks")
     if str(profile.get("persona", "")).startswith("{"):
         profile["persona"] = _parse_persona(profile["persona"])
-    cli.starts_a_team = True
+    cli.may_be_first_use = True
     agent = cli.client.agents.register(name, **profile)
     with cli.client.bus.subscribe(f"@{name}"):  # Subscribing creates the agent's mailbox.
         pass

@@ -48,11 +48,12 @@ def queue_show(cli: GlobalOptions, *, name: str) -> None:
 @click.argument("name")
 def queue_pause(cli: GlobalOptions, *, name: str) -> None:
     """Stop starting tasks from a queue; running tasks continue."""
-    known = [queue.name for queue in cli.client.queues.list()]
-    served = {one for worker in cli.client.workers.list() for one in worker.info.get("queues", ())}
+    known = {queue.name for queue in cli.client.queues.list()}
+    for worker in cli.client.workers.list():
+        known.update(worker.info.get("queues", ()))
     queue = cli.client.queues.pause(name)
-    if name not in {*known, *served}:
-        hint = did_you_mean(name, {*known, *served}) or "."
+    if name not in known:
+        hint = did_you_mean(name, known) or "."
         print_text(f"coordq: No task or worker has used a queue {name!r}{hint}", err=True)
     cli.print(queue, f"queue {name} is paused; running tasks continue")
 

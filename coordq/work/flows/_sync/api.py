@@ -37,7 +37,7 @@ from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.tasks import arguments
-from coordq.work.tasks.arguments import ExplainsCeleryNames
+from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.option_values import to_seconds
@@ -61,7 +61,7 @@ FLOWS: Final[CompletionKind[str]] = CompletionKind(
 )
 
 
-class FlowHandle(ExplainsCeleryNames):
+class FlowHandle(BaseHandle):
     """A reference to a started flow, used to wait for, inspect, cancel or retry the flow."""
 
     __slots__ = ("_flows", "id")

@@ -40,7 +40,7 @@ from coordq.errors import (
 )
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
-from coordq.work.tasks.arguments import ExplainsCeleryNames
+from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
@@ -100,7 +100,7 @@ CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
 
 
-class TaskHandle(ExplainsCeleryNames, Generic[R]):
+class TaskHandle(BaseHandle, Generic[R]):
     """A reference to an enqueued task, used to wait for, inspect or cancel it."""
 
     __slots__ = ("_tasks", "created", "id")
