@@ -92,6 +92,8 @@ if TYPE_CHECKING:
     from coordq.fleet.topology.model import Topology as Topology
     from coordq.interfaces.cli.work.run_worker import run_worker as run_worker
     from coordq.interfaces.metrics.collector import MetricsCollector as MetricsCollector
+    from coordq.work._sync.api import TaskHandle as TaskHandle
+    from coordq.work.api import AsyncTaskHandle as AsyncTaskHandle
     from coordq.work.claims._sync.api import ClaimedTask as ClaimedTask
     from coordq.work.claims.api import AsyncClaimedTask as AsyncClaimedTask
     from coordq.work.flows._sync.api import FlowHandle as FlowHandle
@@ -119,9 +121,6 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
     from coordq.work.process.logs import task_log_fields as task_log_fields
-    from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
-    from coordq.work.tasks.api import AsyncTaskHandle as AsyncTaskHandle
-    from coordq.work.tasks.backoff import Backoff as Backoff
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget as Budget
     from coordq.work.tasks.catalog.model import TaskDefinition as TaskDefinition
@@ -134,12 +133,13 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import StepRecord as StepRecord
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
+    from coordq.work.tasks.options.backoff import Backoff as Backoff
+    from coordq.work.tasks.options.typed import TaskDefaultsDict as TaskDefaultsDict
+    from coordq.work.tasks.options.typed import TaskOptionsDict as TaskOptionsDict
     from coordq.work.tasks.output.model import OutputItem as OutputItem
     from coordq.work.tasks.resume.model import ResumePreview as ResumePreview
     from coordq.work.tasks.resume.model import ResumeRecord as ResumeRecord
     from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
-    from coordq.work.tasks.typed_options import TaskDefaultsDict as TaskDefaultsDict
-    from coordq.work.tasks.typed_options import TaskOptionsDict as TaskOptionsDict
 
 __version__ = "0.3.0"
 
@@ -160,10 +160,10 @@ _MODULE_OF = {
     "AsyncPlan": "coordq.coordination.plans.plan",
     "AsyncSession": "coordq.fleet.bus.sessions.api",
     "AsyncSubscription": "coordq.fleet.bus.subscriptions.async_subscription",
-    "AsyncTaskHandle": "coordq.work.tasks.api",
+    "AsyncTaskHandle": "coordq.work.api",
     "AsyncTypedHandle": "coordq.work.handlers.task_function",
     "AttemptError": "coordq.work.handlers.middleware",
-    "Backoff": "coordq.work.tasks.backoff",
+    "Backoff": "coordq.work.tasks.options.backoff",
     "Batch": "coordq.work.handlers.batch",
     "Budget": "coordq.work.tasks.calls.budgets",
     "CausalContext": "coordq.fleet.bus.causal.clock",
@@ -240,11 +240,11 @@ _MODULE_OF = {
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
     "Task": "coordq.work.tasks.model",
-    "TaskHandle": "coordq.work.tasks._sync.api",
+    "TaskHandle": "coordq.work._sync.api",
     "TaskLogFilter": "coordq.work.process.logs",
     "TaskDefinition": "coordq.work.tasks.catalog.model",
-    "TaskDefaultsDict": "coordq.work.tasks.typed_options",
-    "TaskOptionsDict": "coordq.work.tasks.typed_options",
+    "TaskDefaultsDict": "coordq.work.tasks.options.typed",
+    "TaskOptionsDict": "coordq.work.tasks.options.typed",
     "TaskState": "coordq.work.tasks.model",
     "Topology": "coordq.fleet.topology.model",
     "TrackRecord": "coordq.fleet.agents.track_record",

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from coordq.fleet.routing.api import AsyncRoutingAPI
     from coordq.fleet.supervisor.api import AsyncFleetAPI
     from coordq.fleet.topology.api import AsyncTopologyAPI
+    from coordq.work.api import AsyncTasksAPI
     from coordq.work.flows.api import AsyncFlowsAPI
     from coordq.work.limits.api import AsyncLimitsAPI
     from coordq.work.schedules.api import AsyncSchedulesAPI
-    from coordq.work.tasks.api import AsyncTasksAPI
     from coordq.work.tasks.catalog.api import AsyncCatalogAPI
     from coordq.work.tasks.dead_letters.api import AsyncDeadLettersAPI
     from coordq.work.tasks.events.model import Event

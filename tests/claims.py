@@ -12,8 +12,8 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.progress import Progress
-from coordq.work.tasks.spec import TaskSpec
 from coordq.work.worker.child.running.executor import Executor
 
 

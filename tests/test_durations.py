@@ -18,8 +18,8 @@ from coordq.work.limits.api import _pause_ms
 from coordq.work.limits.model import _check_period
 from coordq.work.schedules.model import _to_ms
 from coordq.work.tasks.calls.approvals_and_signals import send_signal
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import options_to_json
+from coordq.work.tasks.options.model import options_to_json
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.progress import make_progress
 
 CONVERSIONS: dict[str, Callable[[Any], object]] = {

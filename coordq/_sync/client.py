@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from coordq.fleet.routing._sync.api import RoutingAPI
     from coordq.fleet.supervisor._sync.api import FleetAPI
     from coordq.fleet.topology._sync.api import TopologyAPI
+    from coordq.work._sync.api import TasksAPI
     from coordq.work.flows._sync.api import FlowsAPI
     from coordq.work.limits._sync.api import LimitsAPI
     from coordq.work.schedules._sync.api import SchedulesAPI
-    from coordq.work.tasks._sync.api import TasksAPI
     from coordq.work.tasks.catalog._sync.api import CatalogAPI
     from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
     from coordq.work.tasks.events.model import Event

@@ -54,7 +54,7 @@ FEATURES: Final = {
     "limits": Feature(client={"limits": "coordq.work.limits.api:AsyncLimitsAPI"}),
     "tasks": Feature(
         client={
-            "tasks": "coordq.work.tasks.api:AsyncTasksAPI",
+            "tasks": "coordq.work.api:AsyncTasksAPI",
             "catalog": "coordq.work.tasks.catalog.api:AsyncCatalogAPI",
             "history": "coordq.work.tasks.history.api:AsyncHistoryAPI",
             "queues": "coordq.work.tasks.queues.api:AsyncQueuesAPI",

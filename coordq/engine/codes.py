@@ -282,7 +282,7 @@ class OPTION:
     ESTIMATE: Final = "g"
     """How long the task is expected to run, in milliseconds."""
     BACKOFF: Final = "b"
-    """The task's encoded backoff policy. See `coordq/work/tasks/backoff.py` for the format."""
+    """The task's encoded backoff policy. `coordq/work/tasks/options/backoff.py` has the format."""
     UNIQUE: Final = "u"
     """The digest of the task's unique key."""
     UNIQUE_FOR: Final = "U"

@@ -19,7 +19,7 @@ from typing import Any, Final
 from pydantic_core import to_json
 
 from coordq.base.masking import mask_texts
-from coordq.work.tasks.secret_arguments import current_secrets
+from coordq.work.tasks.values.secret_arguments import current_secrets
 
 APPROVAL: Final = "approval"
 """The name of the custom event for an approval."""

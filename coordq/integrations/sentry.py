@@ -12,7 +12,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
 from coordq.work.process.logs import TASK_LOGGER
 from coordq.work.tasks.control_exceptions import Retry
-from coordq.work.tasks.secret_arguments import current_secrets
+from coordq.work.tasks.values.secret_arguments import current_secrets
 
 try:
     import sentry_sdk

@@ -24,9 +24,9 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import InvalidInput
 from coordq.integrations.rq.model import job_id_of
-from coordq.work.tasks.builtin_names import EXPAND
-from coordq.work.tasks.secret_arguments import names_in_headers
-from coordq.work.tasks.spec import read_spec
+from coordq.work.tasks.options.builtin_names import EXPAND
+from coordq.work.tasks.options.spec import read_spec
+from coordq.work.tasks.values.secret_arguments import names_in_headers
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

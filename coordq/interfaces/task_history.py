@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordq.base.clock import redis_now_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.work.tasks.builtin_names import PLAN, task_suffix
 from coordq.work.tasks.history.calls import look_up_task
+from coordq.work.tasks.options.builtin_names import PLAN, task_suffix
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -33,7 +33,7 @@ from coordq.work.handlers.replay.waits.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
 from coordq.work.tasks.journal.saved_state import SavedState
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.progress import Progress
 
 _claim_of_caller: Final[ContextVar[Claim | None]] = ContextVar("coordq_fake_claim", default=None)

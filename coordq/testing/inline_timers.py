@@ -13,7 +13,7 @@ from coordq.engine import keys
 from coordq.engine.call import PAGE
 from coordq.engine.codes import DUE
 from coordq.engine.sync_engine import Engine
-from coordq.work.tasks.option_values import to_unix_ms
+from coordq.work.tasks.options.values import to_unix_ms
 
 DELAY: Final = ""
 """The prefix of a delayed task's timer. Unlike the prefixes of other timers, it is empty."""

@@ -28,12 +28,12 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.agent_search import imported_agents
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.calls.claim import Claim, ClaimRequest, can_serve, claim, join_routes
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome, finish
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.control_exceptions import Retry
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.worker.child.claiming.late_options import LateOptions, declarations_of
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter

@@ -17,7 +17,7 @@ from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.metrics import definitions
 from coordq.work.tasks.events.model import EVENTS
-from coordq.work.tasks.option_table import DEPENDS_ON, OPTIONS, TaskOptions
+from coordq.work.tasks.options.table import DEPENDS_ON, OPTIONS, TaskOptions
 from generators.task_options import option_helps
 from tests.lua_keys import LUA_KEYS
 

@@ -18,7 +18,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.events.model import Event
-from coordq.work.tasks.typed_options import EnqueueOptionsDict
+from coordq.work.tasks.options.typed import EnqueueOptionsDict
 from tests.chaos.execution_log import ExecutionLog, Producer, wait_for_replica
 from tests.clusters import Cluster, HashSlotMigration
 from tests.waiting import wait_until

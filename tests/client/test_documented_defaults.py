@@ -13,7 +13,7 @@ import pytest
 import coordq
 from coordq import testing
 from coordq.base import features
-from coordq.work.tasks.option_table import TaskOptions
+from coordq.work.tasks.options.table import TaskOptions
 
 pytestmark = pytest.mark.integration
 

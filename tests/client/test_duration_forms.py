@@ -18,7 +18,7 @@ from coordq.errors import InvalidOption, Refused, WaitTimeout
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.option_table import DURATION_OPTIONS, TaskOptions
+from coordq.work.tasks.options.table import DURATION_OPTIONS, TaskOptions
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from coordq.base.masking import MASK, is_secret_name, mask_keywords, may_have_se
 from coordq.errors import InvalidArguments
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.handlers.signature import Signature
-from coordq.work.tasks.argument_errors import explain_problems
-from coordq.work.tasks.secret_arguments import (
+from coordq.work.tasks.values.argument_errors import explain_problems
+from coordq.work.tasks.values.secret_arguments import (
     HEADER,
     copied_mask_error,
     own_headers,

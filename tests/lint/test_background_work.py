@@ -58,8 +58,8 @@ def test_only_read_json_parses_stored_json() -> None:
         "work/worker/child/containment/isolated_main.py",
         "work/worker/child/containment/isolated_process.py",
         "work/process/logs.py",
-        "work/tasks/type_codec.py",
-        "work/tasks/payload.py",
+        "work/tasks/values/type_codec.py",
+        "work/tasks/values/payload.py",
     }
 
     assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"base/json_fields.py"}

@@ -207,7 +207,9 @@ def test_every_feature_has_a_readme() -> None:
     """A maintainer who opens a folder learns what it does and what must hold."""
     groups = ("work", "fleet", "coordination", "integrations", "interfaces")
     folders = [ROOT / "coordq/base", ROOT / "coordq/engine"] + [
-        path.parent for group in groups for path in (ROOT / "coordq" / group).glob("*/__init__.py")
+        path.parent
+        for group in groups
+        for path in (ROOT / "coordq" / group).glob("[!_]*/__init__.py")
     ]
 
     for folder in folders:

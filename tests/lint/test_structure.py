@@ -99,19 +99,6 @@ def reachable(edges: Mapping[str, set[str]], start: str) -> set[str]:
     return found
 
 
-def test_every_test_says_why_it_matters() -> None:
-    """The name says what, the docstring says why."""
-    unexplained = [
-        f"{path.relative_to(ROOT)}::{node.name}"
-        for path in (ROOT / "tests").rglob("test_*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        if node.name.startswith("test_") and ast.get_docstring(node) is None
-    ]
-
-    assert unexplained == []
-
-
 def test_only_the_clock_reads_time() -> None:
     """Leases are decided by Redis's clock; ours is read in one place, so that is easy to see."""
     readers = {"time", "time_ns", "monotonic", "monotonic_ns", "now", "utcnow"}

@@ -26,11 +26,11 @@ from coordq.work.tasks.calls.queries import TaskDetails
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.events.model import Event, read_entry
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.options import DEFAULTS, make_template
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.queues import calls as queue
 from coordq.work.tasks.queues._sync.stats import read_stats
 from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.values.payload import dump_args
 from tests.work.shard_audit import audit
 
 WORKER = "w1"

@@ -13,8 +13,8 @@ from coordq import Context
 from coordq.base.ids import new_id
 from coordq.base.module_paths import APP
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.progress import Progress
-from coordq.work.tasks.spec import TaskSpec
 from coordq.work.worker.child.startup.loader import builtin_workers, load
 
 

@@ -12,7 +12,7 @@ from coordq.base import clock
 from coordq.base.names import KEY_MAX, invalid_name
 from coordq.base.number_validation import whole
 from coordq.errors import invalid_time
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 LEASE_MIN_S: Final = 0.1
 LEASE_MAX_S: Final = 3600.0

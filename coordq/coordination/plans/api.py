@@ -31,13 +31,13 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of, run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, InvalidInput, InvalidOption, NotFound
+from coordq.work.api import AsyncTaskHandle
 from coordq.work.claims.calls import free_plan_results
 from coordq.work.tasks import arguments
-from coordq.work.tasks.api import AsyncTaskHandle
-from coordq.work.tasks.builtin_names import PLAN
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import current_tenant
-from coordq.work.tasks.typed_options import TaskOptionsDict
+from coordq.work.tasks.options.builtin_names import PLAN
+from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.options.typed import TaskOptionsDict
+from coordq.work.tasks.options.values import to_seconds
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient

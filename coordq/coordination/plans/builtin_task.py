@@ -7,7 +7,7 @@ from typing import Any
 from coordq.errors import Conflict, InvalidInput, NotFound
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.worker.child.startup.builtin_tasks import BuiltinTasks
 
 

@@ -64,17 +64,17 @@ from coordq.errors import (
     suppress_errors,
 )
 from coordq.fleet.agents.selection import update_directory
+from coordq.work.api import CLAIM_LEASE_S, AsyncTaskHandle
 from coordq.work.claims.api import AsyncClaimedTask
 from coordq.work.claims.calls import PLAN_ITEM_KEPT_S, Claimant
 from coordq.work.claims.model import make_claimant
 from coordq.work.tasks import arguments
-from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
-from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.option_table import PRIORITIES
-from coordq.work.tasks.option_values import to_unix_ms
-from coordq.work.tasks.options import merge_options
+from coordq.work.tasks.options.builtin_names import check_not_reserved
+from coordq.work.tasks.options.model import merge_options
+from coordq.work.tasks.options.table import PRIORITIES
+from coordq.work.tasks.options.values import to_unix_ms
 
 R = TypeVar("R")
 

@@ -32,17 +32,17 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
+from coordq.work.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks import end_notices
-from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import choose
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import merge_options
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.result_refs import FROM
 from coordq.work.tasks.results.completion import result_of
+from coordq.work.tasks.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient

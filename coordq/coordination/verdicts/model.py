@@ -23,12 +23,12 @@ from coordq.errors import (
     PayloadTooLarge,
     invalid_time,
 )
-from coordq.work.tasks import ambiguous_values
-from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
-from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.options import DEFAULTS, unique_digest
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.builtin_names import VERDICT, VERDICT_HEADER
+from coordq.work.tasks.options.model import DEFAULTS, unique_digest
+from coordq.work.tasks.options.table import NAMES
 from coordq.work.tasks.result_refs import FROM
+from coordq.work.tasks.values import ambiguous_values
+from coordq.work.tasks.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction

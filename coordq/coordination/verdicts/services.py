@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.errors import InvalidArguments, InvalidOption, NoAgreement, PayloadTooLarge
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.builtin_names import VERDICT
+from coordq.work.tasks.options.builtin_names import VERDICT
 from coordq.work.worker.child.startup.builtin_tasks import BuiltinTasks
 
 if TYPE_CHECKING:

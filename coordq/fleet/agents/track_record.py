@@ -18,11 +18,11 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.tokenizer import words
 from coordq.engine.codes import STATE
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.builtin_names import RESERVED
+from coordq.work.tasks.options.spec import TaskSpec
 
 SIMILARITY_MIN: Final = 0.25
 RUNS_KEPT: Final = 32

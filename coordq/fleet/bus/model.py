@@ -35,7 +35,7 @@ from coordq.errors import (
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
 from coordq.work.handlers.message_body import invalid_body, plain_body
-from coordq.work.tasks.options import current_tenant
+from coordq.work.tasks.options.model import current_tenant
 
 TEXT_MAX: Final = 200
 """The maximum length of a string in the envelope, such as the sender."""
@@ -116,7 +116,7 @@ class Message(NamedTuple):
     other_readings: str = ""
     """Alternative values for ambiguous fields of a message sent from the command line, as JSON.
 
-    For example, `zip=10115` could be a number or a string. See `tasks/ambiguous_values.py`.
+    For example, `zip=10115` could be a number or a string. See `values/ambiguous_values.py`.
     """
     trace_headers: str = ""
     """The trace context other than the traceparent, such as baggage, as a URL query string."""

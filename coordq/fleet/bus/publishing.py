@@ -20,7 +20,7 @@ from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
 from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.tasks import arguments
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain
 
 TIMEOUT_S: Final = 30.0
 """How long a publisher waits for room by default."""

@@ -24,7 +24,7 @@ from coordq.errors import (
 )
 from coordq.fleet.bus.calls.publish import Reply
 from coordq.fleet.bus.channel import check_channel, mailbox
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 TOPIC: Final = "topic:"
 PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")

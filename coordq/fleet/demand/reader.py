@@ -14,9 +14,14 @@ from coordq.engine.scan import scan_pairs
 from coordq.fleet.demand import calls
 from coordq.fleet.demand.model import Demand, ReadyList, ServedAgent
 from coordq.fleet.demand.startable import StartableTasks
-from coordq.work.tasks.builtin_names import BUILTIN, DJANGO_TASK, EXPAND, is_for_every_worker
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.catalog.listener_groups import read_listener_groups
+from coordq.work.tasks.options.builtin_names import (
+    BUILTIN,
+    DJANGO_TASK,
+    EXPAND,
+    is_for_every_worker,
+)
 from coordq.work.tasks.queues.calls import Queue, WorkerView
 from coordq.work.tasks.queues.stats import read_workers
 

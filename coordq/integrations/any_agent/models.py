@@ -33,7 +33,7 @@ from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.stored_error import stored_message
 
 _STORED_HEADERS: Final = ("content-type", "request-id", "x-request-id")

@@ -28,7 +28,7 @@ from coordq.work.handlers.replay.identity import framework_call
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.options.backoff import Backoff
 
 F = TypeVar("F", bound=Callable[..., Any])
 _CONTEXT_CLASS: Final = re.compile(r"^Context$|(Run|Tool|Invocation)Context|ContextWrapper")

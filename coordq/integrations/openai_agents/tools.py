@@ -24,8 +24,8 @@ from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.tasks import type_codec
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
+from coordq.work.tasks.values import type_codec
 
 ToolT = TypeVar("ToolT", bound=agents.FunctionTool | agents.Handoff[Any, Any])
 _WITHOUT_STEP: Final = "_coordq_without_step"

@@ -20,7 +20,7 @@ from coordq.errors import InvalidInput
 from coordq.integrations.pydantic_ai.private_names import find_outputs
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_results import codec_of
-from coordq.work.tasks import type_codec
+from coordq.work.tasks.values import type_codec
 
 
 class OutputFunction:

@@ -16,9 +16,9 @@ from coordq.base.json_fields import read_json
 from coordq.base.names import NAME
 from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.engine.codes import STATE
-from coordq.work.tasks.builtin_names import RQ_JOB
 from coordq.work.tasks.calls.claim import Claim, read_claim
-from coordq.work.tasks.spec import TaskSpec, write_spec
+from coordq.work.tasks.options.builtin_names import RQ_JOB
+from coordq.work.tasks.options.spec import TaskSpec, write_spec
 
 TASK_NAME: Final = RQ_JOB
 TASK_FIELD: Final = "coordq_task"

@@ -17,12 +17,12 @@ from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.nesting import count_values
 from coordq.interfaces.policy.reporting import public_error, public_task_error
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.journal.model import FAILED, ROUND, SUCCEEDED, WAIT, Entry, read_wait_id
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.secret_arguments import names_in_headers
+from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.stored_waits import open_conditions
+from coordq.work.tasks.values.secret_arguments import names_in_headers
 
 AGENT: Final = "a2a-agent"
 CALLER: Final = "a2a-caller"

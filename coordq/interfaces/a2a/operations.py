@@ -29,8 +29,8 @@ from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.journal.api import get_entries
 from coordq.work.tasks.journal.model import Entry
 from coordq.work.tasks.model import Task, TaskState, task_not_found
-from coordq.work.tasks.option_values import CAPABILITIES_MAX
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.values import CAPABILITIES_MAX
+from coordq.work.tasks.values.payload import dump_args
 
 ID_MAX: Final = 200
 """The maximum length of a message ID or a context ID."""

@@ -20,7 +20,7 @@ from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_wor
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.explain.sentences import explain_unserved
 from coordq.work.schedules._sync.operations import with_declared_options
-from coordq.work.tasks.builtin_names import APPROVAL
+from coordq.work.tasks.options.builtin_names import APPROVAL
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

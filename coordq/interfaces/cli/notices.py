@@ -15,7 +15,7 @@ from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.task_history import find_summary
 from coordq.interfaces.text_format import json_text
-from coordq.work.tasks.builtin_names import PLAN, VERDICT
+from coordq.work.tasks.options.builtin_names import PLAN, VERDICT
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from coordq.base.file_reader import read_bytes
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
 
 _JSON_STARTS = '{["-0123456789tfn'
 

@@ -9,7 +9,7 @@ import click
 
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.work.tasks.builtin_names import RESERVED
+from coordq.work.tasks.options.builtin_names import RESERVED
 
 COMPLETION_TIMEOUT_S: Final = 0.5
 NOTES_MAX: Final = 10

@@ -10,7 +10,7 @@ import click
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, PAIR, TIME
 from coordq.interfaces.cli.shared_options import given_options
-from coordq.work.tasks.option_table import DURATION_OPTIONS, NOT_IN_SCHEDULES, OPTIONS
+from coordq.work.tasks.options.table import DURATION_OPTIONS, NOT_IN_SCHEDULES, OPTIONS
 
 _BY_OPTION_TYPE: Final[dict[str, dict[str, Any]]] = {
     "str": {},
@@ -28,7 +28,7 @@ _SINGLE_TASK_OPTIONS: Final = ("delay", *NOT_IN_SCHEDULES)
 
 
 def task_flag(name: str) -> Callable[[Any], Any]:
-    """Returns the Click option for the task option `name`, as defined in `option_table.py`."""
+    """Returns the Click option for the task option `name`, as defined in `options/table.py`."""
     row = OPTIONS[name]
     assert row.type in _BY_OPTION_TYPE, f"add {row.type!r}, the type of {name}, to _BY_OPTION_TYPE"
     return option(*row.flag, choices=row.choices, **_BY_OPTION_TYPE[row.type])
@@ -87,7 +87,7 @@ def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     if "headers" in options:
         options["headers"] = dict(options["headers"])
     if "backoff" in options:
-        from coordq.work.tasks.backoff import Backoff
+        from coordq.work.tasks.options.backoff import Backoff
 
         options["backoff"] = Backoff.sequence(options["backoff"], jitter="none")
     return options

@@ -19,12 +19,12 @@ from coordq.interfaces.http.idempotency import KeyReservation, reserve_task
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.policy.api import SHELL
 from coordq.interfaces.policy.tokens import permission_denied
-from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.blobs.model import BlobReference
-from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.secret_arguments import names_in_headers, with_header
+from coordq.work.tasks.options.builtin_names import check_not_reserved
 from coordq.work.tasks.task_builder import TaskBuilder
+from coordq.work.tasks.values import ambiguous_values
+from coordq.work.tasks.values.secret_arguments import names_in_headers, with_header
 
 if TYPE_CHECKING:
     from coordq.work.tasks.model import Task

@@ -19,8 +19,13 @@ from coordq.interfaces.http.model import EnqueueBody, SignalBody
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.tasks.calls.approvals_and_signals import send_signal
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import DEFAULTS, make_template, merge_options, options_from_json
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import (
+    DEFAULTS,
+    make_template,
+    merge_options,
+    options_from_json,
+)
 from coordq.work.tasks.shards.placement import shard_of_task
 
 KEEP_S: Final = 86_400

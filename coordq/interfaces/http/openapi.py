@@ -13,7 +13,7 @@ from coordq.interfaces.http import model
 from coordq.interfaces.http.problems import PROBLEM_TYPE
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.option_table import OPTIONS
+from coordq.work.tasks.options.table import OPTIONS
 
 if TYPE_CHECKING:
     from coordq.work.tasks.catalog.model import TaskDefinition

@@ -28,20 +28,20 @@ from coordq.interfaces.policy.routing import (
 from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX
-from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.history.model import summary_as_task
-from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.options import DEFAULTS, UNDECLARED, GivenOptions, merge_options
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import DEFAULTS, UNDECLARED, GivenOptions, merge_options
+from coordq.work.tasks.options.table import TaskOptions
+from coordq.work.tasks.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
-    from coordq.work.tasks.api import AsyncTaskHandle
+    from coordq.work.api import AsyncTaskHandle
     from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.catalog.model import TaskDefinition
 

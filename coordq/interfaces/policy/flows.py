@@ -9,8 +9,8 @@ from coordq.errors import FlowNotFound
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.flows.status.view import GONE, FlowView
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.model import Task
+from coordq.work.tasks.options.builtin_names import RESERVED
 
 
 async def get_task_or_flow(policy: CallerPolicy, subject_id: str) -> Task | FlowView:

@@ -1,6 +1,6 @@
 """Checks the task options that a caller has sent.
 
-The `caller` column in `option_table.py` defines what a caller may do with each option.
+The `caller` column in `options/table.py` defines what a caller may do with each option.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks import end_notices
-from coordq.work.tasks.key_templates import templates_in
-from coordq.work.tasks.option_table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS, UNSET_BY_NONE
-from coordq.work.tasks.options import DEFAULTS, merge_options
-from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.key_templates import templates_in
+from coordq.work.tasks.options.model import DEFAULTS, merge_options
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS, UNSET_BY_NONE
 
 RESULT_TTL_S: Final = 86_400
 """The default result lifetime, which is long because remote callers may fetch results late."""

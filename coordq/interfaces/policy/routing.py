@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.interfaces.policy.tokens import permission_denied
 from coordq.work.tasks.catalog.declared_options import ROUTING_OPTIONS, Declaration, choose
 from coordq.work.tasks.catalog.model import TaskDefinition
-from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.options import DEFAULTS, merge_options
+from coordq.work.tasks.options.model import DEFAULTS, merge_options
+from coordq.work.tasks.options.table import TaskOptions
 
 if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView

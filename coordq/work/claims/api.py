@@ -35,7 +35,6 @@ from coordq.work.claims.model import (
 from coordq.work.flows.large_results import store_result
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
 from coordq.work.tasks.calls.claim import as_task_claim
@@ -43,11 +42,11 @@ from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.progress import Progress, make_progress, parse_progress, read_progress
-from coordq.work.tasks.secret_arguments import masking_secrets_of, secrets_of
 from coordq.work.tasks.shards.api import flush_outboxes
-from coordq.work.tasks.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import (
     Cancelled,
     TimedOut,
@@ -55,6 +54,7 @@ from coordq.work.tasks.stored_error import (
     error_body,
     short_error,
 )
+from coordq.work.tasks.values.secret_arguments import masking_secrets_of, secrets_of
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient

@@ -17,9 +17,9 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.engine.call import Call, paged
 from coordq.errors import Refused
-from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.tasks.calls.claim import WORKERS_ONLY, Claim, can_serve, read_claim
 from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
+from coordq.work.tasks.options.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.tasks.record import (
     state_letter,
 )

@@ -67,7 +67,6 @@ from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_r
 from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.large_results import store_result
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
     Claim,
@@ -83,6 +82,7 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.model import unrecognized_record
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.resolve_inputs import resolve
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits

@@ -19,15 +19,15 @@ from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
-from coordq.work.tasks.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.history.model import TaskSummary, summary_as_task
 from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step
+from coordq.work.tasks.options.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
+from coordq.work.tasks.options.spec import read_requirement
 from coordq.work.tasks.queues.calls import WorkerView
-from coordq.work.tasks.spec import read_requirement
 from coordq.work.tasks.stored_waits import open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8

@@ -41,8 +41,8 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import DEFAULTS, current_budgets
+from coordq.work.tasks.options.model import DEFAULTS, current_budgets
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.progress_poller import AsyncProgressPoller

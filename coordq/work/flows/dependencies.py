@@ -26,9 +26,9 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedName, OnReply
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.option_table import DEPENDS_ON
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import dependency_ids, merge_options, without_shedding
+from coordq.work.tasks.options.model import dependency_ids, merge_options, without_shedding
+from coordq.work.tasks.options.table import DEPENDS_ON
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items

@@ -31,7 +31,7 @@ from coordq.engine.codes import (
     WAITS_FOR,
 )
 from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
-from coordq.work.tasks.spec import DEPENDS_ON_MAX
+from coordq.work.tasks.options.spec import DEPENDS_ON_MAX
 
 PAGE_NODES_MAX: Final = 100
 """The maximum number of nodes in one page, which is one script call."""

@@ -58,9 +58,9 @@ from coordq.work.flows.typed_options import (
     NodeOptionsDict,
     NodeStartOptionsDict,
 )
-from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import merge_options
+from coordq.work.tasks.options.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
+from coordq.work.tasks.options.model import merge_options
+from coordq.work.tasks.options.values import to_seconds
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
 """Names of the options that say when a task may start, not how it runs."""

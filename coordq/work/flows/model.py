@@ -14,7 +14,7 @@ from coordq.base.ids import shard_of
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.tasks.enqueue_hooks import HookedCall
-from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.options.model import TaskTemplate
 
 NODES_MAX: Final = 100_000
 """The maximum number of nodes in a flow."""

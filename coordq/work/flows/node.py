@@ -19,8 +19,8 @@ from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
 from coordq.work.flows.model import NodeHooks, refuse
 from coordq.work.flows.typed_options import JoinNodeOptionsDict
-from coordq.work.tasks.builtin_names import EMPTY
-from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.options.builtin_names import EMPTY
+from coordq.work.tasks.options.model import TaskTemplate
 from coordq.work.tasks.result_refs import Mark
 
 

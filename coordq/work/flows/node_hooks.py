@@ -10,8 +10,8 @@ from pydantic_core import to_json
 
 from coordq.base.json_fields import read_json
 from coordq.work.flows.model import CompiledNode, inherit_tenant
-from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.result_refs import attach_inputs, split_inputs
 
 

@@ -22,15 +22,12 @@ from coordq.work.flows.node import (
     placeholders_in,
 )
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import EMPTY, PLAN, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName
-from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
-from coordq.work.tasks.option_table import NOT_IN_FLOWS
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.builtin_names import EMPTY, PLAN, RESERVED, VERDICT
+from coordq.work.tasks.options.key_templates import TENANT_FIELD, fill_keys, has_templates
+from coordq.work.tasks.options.model import (
     TaskTemplate,
     TaskTemplateCache,
     is_by_name,
@@ -40,10 +37,13 @@ from coordq.work.tasks.options import (
     with_tenant,
     without_unset,
 )
-from coordq.work.tasks.payload import FLAT, dump_args
+from coordq.work.tasks.options.spec import TaskSpec
+from coordq.work.tasks.options.table import NOT_IN_FLOWS
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.result_refs import Mark
-from coordq.work.tasks.secret_arguments import reveal
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.values.payload import FLAT, dump_args
+from coordq.work.tasks.values.secret_arguments import reveal
 
 _IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "force")
 """The options in a task's declaration that are ignored when the task is a flow node."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from coordq.work.tasks.typed_options import CommonOptionsDict
+from coordq.work.tasks.options.typed import CommonOptionsDict
 
 if TYPE_CHECKING:
     from coordq.work.flows.condition_parser import Condition

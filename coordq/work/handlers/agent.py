@@ -32,14 +32,14 @@ from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.option_table import OPTIONS
-from coordq.work.tasks.options import DEFAULTS, merge_options
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.model import DEFAULTS, merge_options
+from coordq.work.tasks.options.table import OPTIONS
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import DeclaredTask
     from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
-    from coordq.work.tasks.typed_options import DeclaredOptionsDict, TaskDefaultsDict
+    from coordq.work.tasks.options.typed import DeclaredOptionsDict, TaskDefaultsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -20,10 +20,10 @@ from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.catalog.calls import CatalogEntry
 from coordq.work.tasks.catalog.validation import portable_schema
-from coordq.work.tasks.key_templates import fields_of, templates_in
-from coordq.work.tasks.options import options_to_json
-from coordq.work.tasks.type_adapter import make_adapter
-from coordq.work.tasks.type_codec import first_line, simple_schema
+from coordq.work.tasks.options.key_templates import fields_of, templates_in
+from coordq.work.tasks.options.model import options_to_json
+from coordq.work.tasks.values.type_adapter import make_adapter
+from coordq.work.tasks.values.type_codec import first_line, simple_schema
 
 _JSON_TYPES: Final = {
     "str": "string",

@@ -72,15 +72,15 @@ from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks import end_notices
-from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
-from coordq.work.tasks.option_table import INSTEAD_OF, NAMES
-from coordq.work.tasks.option_values import to_unix_ms
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.builtin_names import PLAN
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS, MessageChain
+from coordq.work.tasks.options.table import INSTEAD_OF, NAMES
+from coordq.work.tasks.options.values import to_unix_ms
 from coordq.work.tasks.progress import Progress, make_progress
-from coordq.work.tasks.secret_arguments import current_secrets
-from coordq.work.tasks.spec import MAX_ATTEMPTS, MessageChain
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
+from coordq.work.tasks.values.secret_arguments import current_secrets
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -94,7 +94,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.steps.steps import StepCall
     from coordq.work.handlers.replay.waits.waits import Approval, Winner
     from coordq.work.handlers.task_function import TaskFunction
-    from coordq.work.tasks.typed_options import HasTaskId, TaskOptionsDict
+    from coordq.work.tasks.options.typed import HasTaskId, TaskOptionsDict
 
     ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
 else:  # A TypeVar default needs Python 3.13, and only type checkers use it.
@@ -1031,8 +1031,8 @@ class Context(Generic[ClientT]):
         """
         from coordq.base.json_fields import read_json
         from coordq.work.tasks.blobs.model import VALUE_MAX
-        from coordq.work.tasks.key_templates import check_same_limits, has_templates
-        from coordq.work.tasks.payload import dump_args
+        from coordq.work.tasks.options.key_templates import check_same_limits, has_templates
+        from coordq.work.tasks.values.payload import dump_args
 
         self._refuse_inside_step("continue_as_new")
         run = self._durable_run("continue_as_new")
@@ -1490,7 +1490,7 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
 
 def _dump_proposal(key: str, proposal: object) -> tuple[str, str]:
     """Returns a proposal as JSON, and a digest that is the same in every run."""
-    from coordq.work.tasks.type_codec import dump_json
+    from coordq.work.tasks.values.type_codec import dump_json
 
     text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False).decode()
     # Hash the JSON as well as the Python value, because only the JSON shows the output of custom

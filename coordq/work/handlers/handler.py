@@ -23,11 +23,12 @@ from coordq.work.handlers.decorated import original_of
 from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks import end_notices, secret_arguments
-from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks import end_notices
 from coordq.work.tasks.calls.claim import Claim, choose_agent
-from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.table import TaskOptions
+from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.values import secret_arguments
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

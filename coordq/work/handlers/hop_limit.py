@@ -14,7 +14,7 @@ from typing import Any, Final
 from coordq.base.number_validation import whole
 from coordq.engine.codes import CHANNEL
 from coordq.errors import CoordqError
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain
 
 MAX_HOPS: Final = 100
 MAX_HOPS_RANGE: Final = (1, 1_000_000)

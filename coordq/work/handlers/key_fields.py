@@ -20,7 +20,7 @@ from coordq.work.handlers.batch import entry_hint
 from coordq.work.handlers.decorated import original_of
 from coordq.work.handlers.injection import HintMissing, find_dependency, resolve_hint
 from coordq.work.handlers.signature import Signature
-from coordq.work.tasks.key_templates import (
+from coordq.work.tasks.options.key_templates import (
     NO_TENANT,
     TENANT_FIELD,
     KeyField,

@@ -27,10 +27,10 @@ from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_erro
 from coordq.work.handlers.decorated import named_layer, original_of
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.topics import check_pattern
-from coordq.work.tasks.model_values import has_model_type
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import DEFAULTS
-from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.model import DEFAULTS
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.values.model_values import has_model_type
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

@@ -32,22 +32,22 @@ from coordq.work.handlers.injection import (
     may_name_provider,
     resolve_hint,
 )
-from coordq.work.tasks.argument_errors import (
+from coordq.work.tasks.arguments import BaseHandle
+from coordq.work.tasks.values.argument_errors import (
     explain_problems,
     invalid_argument,
     no_such_parameter,
 )
-from coordq.work.tasks.arguments import BaseHandle
-from coordq.work.tasks.model_values import ModelConverter, has_model_type
-from coordq.work.tasks.round_trip import ValueChanged
-from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
-from coordq.work.tasks.text_values import (
+from coordq.work.tasks.values.model_values import ModelConverter, has_model_type
+from coordq.work.tasks.values.round_trip import ValueChanged
+from coordq.work.tasks.values.secret_arguments import names_in_schema, secret_fields
+from coordq.work.tasks.values.text_values import (
     TextConverter,
     has_text_type,
     text_type_name,
     translate_lazy_texts,
 )
-from coordq.work.tasks.type_codec import (
+from coordq.work.tasks.values.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
     ResultCodec,

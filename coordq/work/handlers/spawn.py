@@ -15,9 +15,9 @@ from coordq.base.json_fields import parse_object
 from coordq.engine.call import PAGE_BYTES, Argument, Call
 from coordq.engine.codes import SPAWN_MODE
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
-from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.journal.model import NOT_COUNTED, Entry, WriteLabel, WritesLost
+from coordq.work.tasks.options.builtin_names import VERDICT, VERDICT_HEADER
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite

@@ -33,26 +33,26 @@ from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.option_table import DEPENDS_ON, NAMES
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import (
     DEFAULTS,
     FunctionName,
     dependency_ids,
     merge_options,
     warn_of_dropped_limits,
 )
+from coordq.work.tasks.options.table import DEPENDS_ON, NAMES
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
+    from coordq.work._sync.api import TaskHandle
+    from coordq.work.api import AsyncTaskHandle
     from coordq.work.handlers.handler import Handler
-    from coordq.work.tasks._sync.api import TaskHandle
-    from coordq.work.tasks.api import AsyncTaskHandle
     from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.model import Task
+    from coordq.work.tasks.options.typed import EnqueueOptionsDict
     from coordq.work.tasks.output.model import OutputItem
-    from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
 P = ParamSpec("P")
 R = TypeVar("R")

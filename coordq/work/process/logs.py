@@ -30,7 +30,7 @@ from coordq.base import clock, tracing
 from coordq.base.handler_state import current_claims
 from coordq.base.masking import mask_texts
 from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
-from coordq.work.tasks.secret_arguments import current_secrets
+from coordq.work.tasks.values.secret_arguments import current_secrets
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim

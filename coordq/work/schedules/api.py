@@ -17,16 +17,16 @@ from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import QueueFull
+from coordq.work.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.schedules import calls, occurrences, operations
 from coordq.work.schedules.calls import ScheduleView, due_occurrences_ms
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
 from coordq.work.schedules.operations import read_existing, with_warnings
-from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.options import current_tenant
+from coordq.work.tasks.options.model import current_tenant
 from coordq.work.tasks.shards.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

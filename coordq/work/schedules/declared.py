@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.durations import Duration, parse_duration
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
-from coordq.work.tasks.builtin_names import check_may_enqueue
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import merge_options, with_tenant
+from coordq.work.tasks.options.builtin_names import check_may_enqueue
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import merge_options, with_tenant
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

@@ -19,9 +19,7 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
 from coordq.work.schedules.occurrences import check_cron, explain_cron, time_zone
 from coordq.work.tasks.calls.enqueue import TaskRequest
-from coordq.work.tasks.option_table import NOT_IN_SCHEDULES
-from coordq.work.tasks.option_values import DURATION_MAX_S
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.model import (
     DEFAULTS,
     make_template,
     options_from_json,
@@ -29,9 +27,11 @@ from coordq.work.tasks.options import (
     template_of_call,
     without_unset,
 )
-from coordq.work.tasks.payload import dump_args
-from coordq.work.tasks.secret_arguments import reveal
-from coordq.work.tasks.spec import write_spec
+from coordq.work.tasks.options.spec import write_spec
+from coordq.work.tasks.options.table import NOT_IN_SCHEDULES
+from coordq.work.tasks.options.values import DURATION_MAX_S
+from coordq.work.tasks.values.payload import dump_args
+from coordq.work.tasks.values.secret_arguments import reveal
 
 OVERLAP: Final = ("skip", "queue", "cancel-oldest")
 MISSED: Final = ("skip", "one", "all")

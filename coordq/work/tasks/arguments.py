@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.names import check_choice, check_name, invalid_name
 from coordq.errors import InvalidOption
 from coordq.work.tasks.model import HELD, RETRYING, TaskState
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 _POSITION: Final = re.compile(r"\$\Z|[0-9]{1,19}(-[0-9]{1,19})?\Z")
 _CLAIMANT: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,199}\Z")

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from coordq.engine import dry_run
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, refusal_of
-from coordq.work.tasks.options import FunctionName
+from coordq.work.tasks.options.model import FunctionName
 
 # The hook methods of a task function are private so that users do not call them.
 # ruff: noqa: SLF001

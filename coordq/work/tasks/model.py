@@ -17,8 +17,8 @@ from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_
 from coordq.engine.codes import FLAG, STATE
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 from coordq.work.tasks.record import StatusField, split_record, status_field, status_fields
-from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
 class TaskState(StrEnum):

@@ -1,8 +1,8 @@
 """Splits a task's record into its parts. lua/tasks/lib/record.lua describes its format.
 
-`model.read_task` builds a `Task` from these parts, and `spec.py` parses the spec line. Two modules
-parse records themselves for speed: `calls/claim.py` and `audit/calls.py`. Change them too if the
-format changes.
+`model.read_task` builds a `Task` from these parts, and `options/spec.py` parses the spec line. Two
+modules parse records themselves for speed: `calls/claim.py` and `audit/calls.py`. Change them too
+if the format changes.
 """
 
 from __future__ import annotations

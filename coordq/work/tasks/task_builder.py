@@ -15,19 +15,19 @@ from coordq.base.json_fields import read_json
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import check_may_enqueue
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.builtin_names import check_may_enqueue
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import (
     TaskTemplate,
     TaskTemplateCache,
     current_budgets,
     with_current_tenant,
 )
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.spec import MessageChain
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.values.payload import dump_args
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -140,8 +140,8 @@ def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate,
 
     Raises InvalidArguments if they contain any other object that is not JSON.
     """
-    from coordq.work.tasks.secret_arguments import reveal
-    from coordq.work.tasks.text_values import translate_lazy_texts
+    from coordq.work.tasks.values.secret_arguments import reveal
+    from coordq.work.tasks.values.text_values import translate_lazy_texts
 
     args, options = reveal(translate_lazy_texts(args), {"headers": template.spec.headers})
     text = dump_args(template.spec.name, args, VALUE_MAX)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec, write_spec
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS, TaskSpec, read_spec, write_spec
 from coordq.work.tasks.stored_error import TimedOut, error_body
 
 if TYPE_CHECKING:

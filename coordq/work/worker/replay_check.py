@@ -28,7 +28,6 @@ from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.order.dry_replay import DryReplay
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.tasks.blobs.api import read_records
-from coordq.work.tasks.builtin_names import DJANGO_TASK, RESERVED
 from coordq.work.tasks.calls.claim import Claim, can_serve
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.export import export_journal
@@ -39,9 +38,10 @@ from coordq.work.tasks.listing.model import select
 from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.listing.sources import ScanRow
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RESERVED
 from coordq.work.tasks.record import StatusField, status_field, status_fields
-from coordq.work.tasks.secret_arguments import secrets_of
 from coordq.work.tasks.stored_error import message_of
+from coordq.work.tasks.values.secret_arguments import secrets_of
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.child.running.result_validation import is_validation
 from coordq.work.worker.child.running.stop_reasons import LOST

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
-from coordq.work.tasks.spec import MAX_CRASHES
+from coordq.work.tasks.options.spec import MAX_CRASHES
 
 ATTEMPTS_MAX: Final = 100
 

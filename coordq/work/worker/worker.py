@@ -38,9 +38,9 @@ from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.process.spawner_link import SpawnerLink
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.stores import has_store, open_store
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
+from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst

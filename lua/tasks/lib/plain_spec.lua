@@ -6,7 +6,7 @@ tasks/lib/plain_spec: checks whether a task's options allow the fast paths of cl
 local function read_plain_spec(spec)
   local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)')
   -- Matches any option that rules out the fast path. scripts/generate writes this list from the
-  -- `fast_path` field in option_table.py.
+  -- `fast_path` field in options/table.py.
   local OTHER_OPTION = ' [^'
     .. OPTION.BACKOFF
     .. OPTION.COST

@@ -29,7 +29,7 @@ format, update these places too:
   args and outcome     tasks/get_records, tasks/lib/given_id, grant_claims, outcome and retention
   in Python            coordq/work/tasks/record.py, and calls/claim.py beside it
 
-coordq/work/tasks/spec.py parses the spec line.
+coordq/work/tasks/options/spec.py parses the spec line.
 ]]
 -- Parses a task record into a table. Returns nil if the text is not a valid record.
 local function parse_record(text)

@@ -25,7 +25,7 @@ therefore answers "stale" instead of "duplicate".
 --- @include tasks/lib/put_backs
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
--- Must match MAX_CRASHES in coordq/work/tasks/spec.py.
+-- Must match MAX_CRASHES in coordq/work/tasks/options/spec.py.
 local CRASHES_MAX = 3
 local REASON_BY_EVENT = {
   released = 'its worker process has ended',

@@ -28,9 +28,9 @@ from chaos.workload.tasks import PlannedTask, is_ordered, planned_tasks
 from coordq import Client
 from coordq.base import clock
 from coordq.errors import CoordqError, InvalidInput
+from coordq.work._sync.api import TaskHandle
 from coordq.work.limits.model import LIMITS_SHARD
-from coordq.work.tasks._sync.api import TaskHandle
-from coordq.work.tasks.options import unique_digest
+from coordq.work.tasks.options.model import unique_digest
 
 Handle = TaskHandle[Any]
 Item = tuple[str, dict[str, Any], dict[str, Any]]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.options.backoff import Backoff
 
 BACKOFF: Final = Backoff(base=0.1, max=1.0)
 PERSISTENT: Final[dict[str, Any]] = {"backoff": BACKOFF, "max_attempts": 50}

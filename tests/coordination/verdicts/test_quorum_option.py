@@ -20,9 +20,9 @@ from coordq.coordination.verdicts.model import (
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import spawn_digest
-from coordq.work.tasks.ambiguous_values import HEADER
-from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.options import make_template
+from coordq.work.tasks.options.model import make_template
+from coordq.work.tasks.options.table import TaskOptions
+from coordq.work.tasks.values.ambiguous_values import HEADER
 from tests.raising import raises_code
 
 

@@ -18,7 +18,7 @@ from coordq.fleet.demand.model import Demand, ServedAgent
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.demand.startable import ENTRIES_MAX, LISTS_MAX
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.tasks.builtin_names import BUILTIN
+from coordq.work.tasks.options.builtin_names import BUILTIN
 from coordq.work.tasks.queues.stats import read_queues
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until

@@ -212,7 +212,7 @@ async def test_large_results_arrive_whole(
 
 async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
     """The client expects Python's types, but a caller can send any JSON."""
-    from coordq.work.tasks.option_table import NAMES
+    from coordq.work.tasks.options.table import NAMES
 
     values: list[Any] = [None, True, -1, 10**400, "", "x", [], [[]], ["x"], {}, {"x": []}]
     failures = []

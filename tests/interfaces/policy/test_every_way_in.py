@@ -16,8 +16,8 @@ import coordq
 from coordq import Agent, Backoff, Context, Flow
 from coordq.errors import CoordqError
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
+from coordq.work.tasks.options.table import NAMES
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 

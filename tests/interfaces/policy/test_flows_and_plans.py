@@ -19,8 +19,8 @@ from coordq.interfaces.policy.routing import check_choice
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from coordq.work.flows.status.view import GONE, FlowView
-from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.catalog.declared_options import Declaration
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK
 
 pytestmark = pytest.mark.integration
 

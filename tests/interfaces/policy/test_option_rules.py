@@ -10,7 +10,7 @@ from coordq.errors import Refused
 from coordq.interfaces.policy.options import check_options, for_enqueue
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.key_templates import KeyField, KeyTemplate
+from coordq.work.tasks.options.key_templates import KeyField, KeyTemplate
 
 ADMIN = Caller("admin", can_write=True)
 TENANT = Caller("shop", can_write=True, tenant="acme")

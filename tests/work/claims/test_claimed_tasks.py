@@ -16,9 +16,9 @@ from coordq.engine import agent_keys, keys
 from coordq.engine.codes import DUE
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled, UnrecognizedData
 from coordq.work.claims.model import make_claimant
-from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK
 from tests.lua_keys import lua_key
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async

@@ -15,7 +15,7 @@ from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import read_task
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options.model import DEFAULTS, make_template
 from tests.work.shard_client import ShardClient, error_body
 
 NODE_TASK_NAMES = ("job", "coordq.approval", "coordq.signal", "coordq.timer")

@@ -126,6 +126,7 @@ def test_a_task_without_a_flow_waits_for_others(shard: ShardClient) -> None:
     assert shard.execute("EXISTS", shard.key("waiting")) == 0
 
 
+@pytest.mark.quick
 def test_a_task_whose_parent_failed_does_not_run(shard: ShardClient) -> None:
     """Its error names the parent."""
     parent = shard.enqueue()

@@ -13,7 +13,7 @@ from coordq.work.flows.file.parser import parse_file, read_file
 from coordq.work.flows.model import CompiledNode
 from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.render.text import text as text_of
-from coordq.work.tasks.backoff import encode_backoff
+from coordq.work.tasks.options.backoff import encode_backoff
 
 WHOLE = """
 name: audit

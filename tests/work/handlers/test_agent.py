@@ -18,7 +18,7 @@ from coordq.errors import InvalidArguments, InvalidOption, UnrecognizedData
 from coordq.testing import FakeContext
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.options.backoff import Backoff
 from tests.raising import raises_code
 
 pytestmark = pytest.mark.integration

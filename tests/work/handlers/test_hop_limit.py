@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordq.work.handlers.hop_limit import VIA_MAX, next_hop
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain
 from tests.raising import raises_code
 
 

@@ -14,7 +14,7 @@ from coordq.engine.codes import DUE
 from coordq.errors import Refused
 from coordq.testing import check_replay
 from coordq.work.tasks.audit._sync.api import Audit
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options.model import DEFAULTS, make_template
 from tests.lua_keys import lua_key
 from tests.work.pairs.covering_array import matches
 from tests.work.pairs.factors import (

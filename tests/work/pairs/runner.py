@@ -15,7 +15,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.errors import Conflict, CoordqError, DuplicateTask, InvalidInput, NotFound, QueueFull
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.shards.placement import shard_of_task
 from tests.waiting import wait_until
 from tests.work.pairs import oracle

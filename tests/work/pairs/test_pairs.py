@@ -19,8 +19,8 @@ import pytest
 
 from coordq import Agent
 from coordq.work.handlers import default_client
-from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.typed_options import EnqueueOptionsDict
+from coordq.work.tasks.options.table import NAMES
+from coordq.work.tasks.options.typed import EnqueueOptionsDict
 from coordq.work.worker.settings import WorkerSettings
 from tests.work.pairs import factors
 from tests.work.pairs.covering_array import (

@@ -13,8 +13,8 @@ from coordq import Agent
 from coordq.base.ids import shard_of
 from coordq.errors import InvalidInput
 from coordq.work.schedules.model import Schedule, make_schedule, read_schedule
-from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.spec import read_spec
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.spec import read_spec
 
 BAD = [
     ({}, "invalid-schedule", "either every= or cron="),

@@ -7,8 +7,8 @@ from typing import Any
 
 from coordq.work.tasks.history.model import TaskSummary
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.queues.calls import Queue
-from coordq.work.tasks.spec import TaskSpec
 
 SPEC = TaskSpec("mail", "send")
 TASK = Task(

@@ -10,8 +10,8 @@ from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.errors import QueueFull, UnrecognizedData
 from coordq.work.tasks.calls.enqueue import EnqueueResult
-from coordq.work.tasks.options import unique_digest
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.model import unique_digest
+from coordq.work.tasks.values.payload import dump_args
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 

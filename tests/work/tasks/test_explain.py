@@ -17,11 +17,11 @@ from coordq.work.explain.sentences import (
 )
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit
-from coordq.work.tasks.builtin_names import VERDICT
 from coordq.work.tasks.calls.queries import RetentionStatus
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options.builtin_names import VERDICT
 from tests.work.shard_client import ShardClient, error_body
 
 AGENT = {"name": "a", "role": "reader", "capabilities": ["http"], "tasks": ["job"]}

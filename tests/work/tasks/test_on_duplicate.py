@@ -11,7 +11,7 @@ from coordq.errors import InvalidOption
 from coordq.testing import run_burst
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult
-from coordq.work.tasks.typed_options import OnDuplicate
+from coordq.work.tasks.options.typed import OnDuplicate
 from tests.work.limits.limit_helpers import get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_request
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordq.base.ids import new_id
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.options.table import PRIORITIES
 from tests.work.shard_client import ShardClient, task_request
 
 pytestmark = pytest.mark.integration

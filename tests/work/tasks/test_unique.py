@@ -6,7 +6,7 @@ import pytest
 
 from coordq.errors import DuplicateTask
 from coordq.work.tasks.calls.enqueue import EnqueueResult, check_duplicate
-from coordq.work.tasks.options import unique_digest
+from coordq.work.tasks.options.model import unique_digest
 from tests.work.shard_client import ShardClient, task_request
 
 pytestmark = pytest.mark.integration

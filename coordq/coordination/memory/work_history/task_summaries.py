@@ -23,10 +23,10 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.engine.scan import scan_pairs
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import Task, read_task
+from coordq.work.tasks.options.builtin_names import RESERVED
 
 OUTCOMES: Final = ("succeeded", "failed")
 

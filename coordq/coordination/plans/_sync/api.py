@@ -30,13 +30,13 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, InvalidOption, NotFound
+from coordq.work._sync.api import TaskHandle
 from coordq.work.claims.calls import free_plan_results
 from coordq.work.tasks import arguments
-from coordq.work.tasks._sync.api import TaskHandle
-from coordq.work.tasks.builtin_names import PLAN
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import current_tenant
-from coordq.work.tasks.typed_options import TaskOptionsDict
+from coordq.work.tasks.options.builtin_names import PLAN
+from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.options.typed import TaskOptionsDict
+from coordq.work.tasks.options.values import to_seconds
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -15,7 +15,7 @@ from coordq.base.names import KEY_MAX, NAME, check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import has_shape
 from coordq.errors import InvalidInput
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.options.table import PRIORITIES
 
 EDIT_BYTES_MAX: Final = 256 * 1024
 TITLE_MAX: Final = 1000

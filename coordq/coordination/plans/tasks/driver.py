@@ -39,7 +39,7 @@ from coordq.errors import (
 )
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.options.table import PRIORITIES
 from coordq.work.worker.plan_cleanup import forget_finished_drivers
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, TaskNotFound
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 
 
 async def last_driver(engine: AsyncEngine, plan: str, shard: int) -> LastDriver:

@@ -8,7 +8,7 @@ from typing import Any
 
 from coordq.coordination.plans.progress import ItemForecast
 from coordq.coordination.plans.tasks.model import ItemTask
-from coordq.work.tasks.option_values import DURATION_MAX_S
+from coordq.work.tasks.options.values import DURATION_MAX_S
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:

@@ -35,9 +35,9 @@ from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import template_of_call, with_current_tenant
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import template_of_call, with_current_tenant
+from coordq.work.tasks.values.payload import dump_args
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000

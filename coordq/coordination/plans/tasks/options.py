@@ -8,7 +8,7 @@ from typing import Any
 
 from coordq.errors import InvalidFlow, InvalidOption
 from coordq.work.flows.file.values import FieldReader
-from coordq.work.tasks.option_table import NAMES
+from coordq.work.tasks.options.table import NAMES
 
 
 def options_of(item: Mapping[str, Any]) -> dict[str, Any]:

@@ -31,17 +31,17 @@ from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
+from coordq.work._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks import end_notices
-from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import merge_options
-from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.result_refs import FROM
 from coordq.work.tasks.results.completion import result_of
+from coordq.work.tasks.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

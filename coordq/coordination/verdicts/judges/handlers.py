@@ -17,10 +17,10 @@ from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.errors import Refused
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import Handler
-from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.spec import TaskSpec
-from coordq.work.tasks.type_codec import compile_arguments, compile_result
+from coordq.work.tasks.options.spec import TaskSpec
+from coordq.work.tasks.values import ambiguous_values
+from coordq.work.tasks.values.type_codec import compile_arguments, compile_result
 from coordq.work.worker.child.running.executor import Executor
 
 _log: Final = logging.getLogger("coordq.verdicts")

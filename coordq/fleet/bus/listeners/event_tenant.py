@@ -12,9 +12,9 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.work.flows.lookup import get_flow_view
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import UNKNOWN_TENANT
+from coordq.work.tasks.options.builtin_names import RESERVED
 
 
 async def read_task_tenant(engine: AsyncEngine, shard: int, task_id: str) -> str:

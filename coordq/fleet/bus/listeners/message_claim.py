@@ -16,9 +16,9 @@ from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry
 from coordq.fleet.bus.model import PACKED, Message
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.sessions.calls import reply_to
-from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.question_cycle import HeldResource, order_resource, turn_resource
-from coordq.work.tasks.spec import MessageChain, TaskSpec
+from coordq.work.tasks.options.spec import MessageChain, TaskSpec
+from coordq.work.tasks.values import ambiguous_values
 
 if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener

@@ -53,7 +53,7 @@ from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
 from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 from coordq.work.tasks.calls.question_cycle import turn_resource
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.results.cycle_detector import CycleDetector
 
 OnPart = Callable[[Any], None]

@@ -17,7 +17,7 @@ from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import Turn
 from coordq.work.handlers.message_body import plain_body
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain
 
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
 """Participants given as agent names, (name, role) pairs, or a mapping of names to roles."""

@@ -23,7 +23,7 @@ from coordq.fleet.topology.calls import TopologyVersion
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.model import Topology, invalid_topology
 from coordq.fleet.topology.validate import check_topology
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

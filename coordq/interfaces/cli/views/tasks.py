@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
+    from coordq.work.tasks.options.spec import TaskSpec
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
-    from coordq.work.tasks.spec import TaskSpec
 
 
 def state_cell(state: str) -> Cell:

@@ -32,7 +32,7 @@ from coordq.interfaces.cli.views.table import (
     print_text,
 )
 from coordq.interfaces.text_format import value_text
-from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.options.builtin_names import EXPAND
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
@@ -96,8 +96,8 @@ def flow_run(
 
 def _check_tasks(cli: GlobalOptions, flow: Flow) -> None:
     """Compares the tasks of a flow with the catalog. Raises InvalidArguments."""
+    from coordq.work.tasks.options.spec import read_spec
     from coordq.work.tasks.result_refs import split_inputs
-    from coordq.work.tasks.spec import read_spec
 
     names = set()
     for node in flow.compile().nodes:

@@ -34,8 +34,8 @@ from coordq.interfaces.task_history import (
 )
 from coordq.interfaces.text_format import json_text
 from coordq.interfaces.text_search import describe_search, text_filter
-from coordq.work.tasks.builtin_names import PLAN, VERDICT
 from coordq.work.tasks.model import HELD, RETRYING, TaskState
+from coordq.work.tasks.options.builtin_names import PLAN, VERDICT
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.model import Verdict

@@ -66,7 +66,6 @@ from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_r
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.large_results import store_result
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
     Claim,
@@ -82,6 +81,7 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.model import unrecognized_record
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RQ_JOB, SYNTHESIZE
 from coordq.work.tasks.resolve_inputs import resolve
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits

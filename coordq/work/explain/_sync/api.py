@@ -42,7 +42,6 @@ from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs._sync.api import read_records
-from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
@@ -50,6 +49,7 @@ from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.listing._sync.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
+from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.rewind._sync.api import read_advice

@@ -40,8 +40,8 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import DEFAULTS, current_budgets
+from coordq.work.tasks.options.model import DEFAULTS, current_budgets
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter

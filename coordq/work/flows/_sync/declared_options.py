@@ -18,14 +18,14 @@ from coordq.errors import InvalidFlow
 from coordq.work.flows import node_hooks
 from coordq.work.flows.model import CompiledNode, inherit_on_full_force, inherit_tenant
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
-from coordq.work.tasks.key_templates import filled_limits
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import TaskTemplate, current_tenant, warn_of_dropped_limits
+from coordq.work.tasks.options.builtin_names import EXPAND
+from coordq.work.tasks.options.key_templates import filled_limits
+from coordq.work.tasks.options.model import TaskTemplate, current_tenant, warn_of_dropped_limits
+from coordq.work.tasks.options.spec import read_spec
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.result_refs import split_inputs
-from coordq.work.tasks.spec import read_spec
 
 
 def prepare_nodes(

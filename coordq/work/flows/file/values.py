@@ -19,7 +19,7 @@ from coordq.base.file_reader import (
 )
 from coordq.errors import CoordqError, InvalidFlow
 from coordq.work.flows.flow import as_list
-from coordq.work.tasks.option_table import DURATION_OPTIONS, NAMES, NOT_IN_FLOWS, OPTIONS
+from coordq.work.tasks.options.table import DURATION_OPTIONS, NAMES, NOT_IN_FLOWS, OPTIONS
 
 _DURATIONS: Final = DURATION_OPTIONS - NOT_IN_FLOWS.keys()
 _TEXT_OPTIONS: Final = {
@@ -67,7 +67,7 @@ class FieldReader:
         return parsed
 
     def _backoff(self, place: str, value: Any) -> Any:
-        from coordq.work.tasks.backoff import Backoff
+        from coordq.work.tasks.options.backoff import Backoff
 
         with self.errors_at(place):
             return Backoff.sequence([self.duration(place, delay) for delay in as_list(value)])

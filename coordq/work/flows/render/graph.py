@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.ids import child_id
 from coordq.work.flows.compiler import ordered
-from coordq.work.tasks.builtin_names import EMPTY, EXPAND, RESERVED, SYNTHESIZE, VERDICT
+from coordq.work.tasks.options.builtin_names import EMPTY, EXPAND, RESERVED, SYNTHESIZE, VERDICT
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledFlow

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
-from coordq.work.tasks.builtin_names import APPROVAL, SIGNAL
+from coordq.work.tasks.options.builtin_names import APPROVAL, SIGNAL
 
 ENDED: Final = frozenset({"succeeded", "failed", "cancelled", "skipped", "gone"})
 UNSTARTED: Final = frozenset({"", "waiting"})

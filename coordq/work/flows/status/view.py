@@ -17,8 +17,8 @@ from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_
 from coordq.engine.codes import CALLBACK, FLAG, OPTION
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
-from coordq.work.tasks.builtin_names import EMPTY, EXPAND
 from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.options.builtin_names import EMPTY, EXPAND
 from coordq.work.tasks.record import StatusField, status_fields
 
 SKIPPED: Final = "skipped"

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
     """Returns a handler's state as JSON. Raises InvalidInput, PayloadTooLarge."""
-    from coordq.work.tasks.payload import PAYLOAD_MAX
-    from coordq.work.tasks.type_codec import dump_json
+    from coordq.work.tasks.values.payload import PAYLOAD_MAX
+    from coordq.work.tasks.values.type_codec import dump_json
 
     return dump_json(f"A checkpoint of task {task!r}", state, PAYLOAD_MAX)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.work.tasks.journal.model import STEP
 from coordq.work.tasks.output.model import CHUNK_MAX, Chunk
-from coordq.work.tasks.type_codec import dump_json
+from coordq.work.tasks.values.type_codec import dump_json
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun

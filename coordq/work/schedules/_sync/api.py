@@ -16,6 +16,7 @@ from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import QueueFull
+from coordq.work._sync.api import TaskHandle, TasksAPI
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules._sync import operations
 from coordq.work.schedules._sync.operations import read_existing, with_warnings
@@ -23,10 +24,9 @@ from coordq.work.schedules.calls import ScheduleView, due_occurrences_ms
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
-from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.options import current_tenant
+from coordq.work.tasks.options.model import current_tenant
 from coordq.work.tasks.shards._sync.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

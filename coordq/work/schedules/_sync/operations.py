@@ -17,7 +17,7 @@ from coordq.work.schedules.calls import SchedulePage, ScheduleView
 from coordq.work.schedules.changes import anchor_of, change_call, still_due
 from coordq.work.schedules.model import Schedule, inherited_options
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.shards.placement import shard_of_schedule
 
 OVERDUE_MS: Final = 10_000

@@ -23,6 +23,7 @@ from coordq.engine import keys
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
 from coordq.work.tasks.calls.claim import WORKERS_ONLY
+from coordq.work.tasks.options.spec import NORMAL
 from coordq.work.tasks.record import (
     StatusField,
     spec_line,
@@ -30,7 +31,6 @@ from coordq.work.tasks.record import (
     status_field,
     status_fields,
 )
-from coordq.work.tasks.spec import NORMAL
 
 Suspect = tuple[str, str]
 """A possible inconsistency, as (kind, subject). `tasks/repair_inconsistency` lists the kinds."""

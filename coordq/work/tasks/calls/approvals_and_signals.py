@@ -17,7 +17,7 @@ from coordq.engine.codes import REPEAT
 from coordq.errors import Conflict, InvalidInput
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
-from coordq.work.tasks.spec import read_spec
+from coordq.work.tasks.options.spec import read_spec
 
 VALUE_MAX: Final = 64 * 1024
 """The maximum JSON size of an approval or signal value in bytes. Each woken task gets a copy."""
@@ -238,7 +238,7 @@ def signal_task(
 
 def dump_value(value: Any) -> bytes:
     """Returns the value of an approval or signal as JSON. Raises InvalidInput, PayloadTooLarge."""
-    from coordq.work.tasks.type_codec import dump_json
+    from coordq.work.tasks.values.type_codec import dump_json
 
     return dump_json("The value", value, VALUE_MAX)
 

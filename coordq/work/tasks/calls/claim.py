@@ -4,7 +4,7 @@ A claim is the right to run a task until its lease expires. Each claim has a fen
 (`fence`), which lets Redis reject writes from an earlier claim.
 
 Workers select tasks by route. A route is the task name, followed by `@` and the required role,
-capabilities or assignee if there are any (see `requirement` in spec.py). The header of
+capabilities or assignee if there are any (see `requirement` in options/spec.py). The header of
 lua/tasks/claim.lua describes the arguments and the reply.
 """
 
@@ -22,10 +22,10 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import FLAG
 from coordq.errors import Conflict
-from coordq.work.tasks.builtin_names import DJANGO_TASK, EXPAND
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK, EXPAND
+from coordq.work.tasks.options.spec import TaskSpec, read_requirement, read_spec
 from coordq.work.tasks.record import StatusField, status_fields
-from coordq.work.tasks.spec import TaskSpec, read_requirement, read_spec
 
 if TYPE_CHECKING:
     from coordq.engine.dry_run import DryRun

@@ -10,7 +10,7 @@ from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call
 from coordq.engine.codes import ENQUEUED
 from coordq.errors import CoordqError, DuplicateTask, InvalidInput, QueueFull
-from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.options.model import TaskTemplate
 
 BULK_MAX: Final = 500
 RETRY_AFTER_S: Final = 1.0

@@ -17,7 +17,7 @@ from coordq.work.tasks.calls.claim import (
     ClaimResult,
     read_claim_result,
 )
-from coordq.work.tasks.key_templates import filled_limits
+from coordq.work.tasks.options.key_templates import filled_limits
 from coordq.work.tasks.stored_error import short_error
 
 OUTCOMES_MAX: Final = 64

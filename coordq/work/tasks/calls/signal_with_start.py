@@ -22,9 +22,9 @@ from coordq.errors import (
 )
 from coordq.work.tasks.calls.approvals_and_signals import dump_value
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
-from coordq.work.tasks.option_values import check_text
-from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.options.values import check_text
 from coordq.work.tasks.task_builder import Item
+from coordq.work.tasks.values.payload import PAYLOAD_MAX
 
 KEY_KEPT_MS: Final = 86_400_000
 """How long Redis remembers an idempotency key."""

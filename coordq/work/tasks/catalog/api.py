@@ -25,8 +25,8 @@ from coordq.work.tasks.catalog.model import (
     unknown_task,
 )
 from coordq.work.tasks.catalog.validation import ArgumentValidator
-from coordq.work.tasks.payload import dump_args
-from coordq.work.tasks.secret_arguments import names_in_headers
+from coordq.work.tasks.values.payload import dump_args
+from coordq.work.tasks.values.secret_arguments import names_in_headers
 
 SCHEMAS_CACHED: Final = 2048
 

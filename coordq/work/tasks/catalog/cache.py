@@ -20,14 +20,14 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import RedisUnreachable
-from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
     choose,
     get_declarations,
     resolve,
 )
-from coordq.work.tasks.options import is_by_name, warn_of_dropped_limits
+from coordq.work.tasks.options.builtin_names import RESERVED
+from coordq.work.tasks.options.model import is_by_name, warn_of_dropped_limits
 
 FRESH_S: Final = 2.0
 MISSING_FRESH_S: Final = 0.5

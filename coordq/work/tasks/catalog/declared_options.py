@@ -15,9 +15,8 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput
-from coordq.work.tasks.key_templates import read_fields, with_templates
-from coordq.work.tasks.option_table import STORED
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.key_templates import read_fields, with_templates
+from coordq.work.tasks.options.model import (
     DEFAULTS,
     UNDECLARED,
     GivenOptions,
@@ -27,7 +26,8 @@ from coordq.work.tasks.options import (
     options_from_json,
     without_unset,
 )
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
+from coordq.work.tasks.options.table import STORED
 
 TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay")
 """Options that only have an effect at enqueue time, and so cannot be applied to a task later."""

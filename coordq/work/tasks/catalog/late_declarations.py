@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 from coordq.engine.call import Call
 from coordq.engine.codes import OPTION
 from coordq.work.tasks.catalog.declared_options import ROUTING_OPTIONS, TOO_LATE
-from coordq.work.tasks.option_table import STORED
-from coordq.work.tasks.options import DEFAULTS, make_template
-from coordq.work.tasks.spec import LETTERS, requirement
+from coordq.work.tasks.options.model import DEFAULTS, make_template
+from coordq.work.tasks.options.spec import LETTERS, requirement
+from coordq.work.tasks.options.table import STORED
 
 KEEP_MS: Final = 30 * 86_400_000
 """How long a shard keeps a task's declared options.

@@ -17,9 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.ambiguous_values import HEADER, with_other_readings
-from coordq.work.tasks.argument_errors import explain_problems, invalid_argument, no_such_parameter
-from coordq.work.tasks.secret_arguments import copied_mask_error
+from coordq.work.tasks.values.ambiguous_values import HEADER, with_other_readings
+from coordq.work.tasks.values.argument_errors import (
+    explain_problems,
+    invalid_argument,
+    no_such_parameter,
+)
+from coordq.work.tasks.values.secret_arguments import copied_mask_error
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

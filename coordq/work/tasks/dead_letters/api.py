@@ -30,7 +30,7 @@ from coordq.work.tasks.listing.model import (
     select_dead_letters,
 )
 from coordq.work.tasks.listing.search import AsyncTaskSearch
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 _log = logging.getLogger("coordq.tasks")
 

@@ -11,9 +11,9 @@ from coordq.base.wording import pluralize
 from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.engine.codes import ENQUEUED, OPTION
 from coordq.work.tasks.model import BY_LETTER, TaskState
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options.model import DEFAULTS, make_template
+from coordq.work.tasks.options.spec import DEPENDS_ON_MAX
 from coordq.work.tasks.shards.calls import RoomNeeded
-from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
 DEAD: Final = frozenset({TaskState.FAILED})
 RETRYABLE: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED, TaskState.SCHEDULED})

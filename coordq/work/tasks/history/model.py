@@ -10,7 +10,7 @@ from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.untrusted_data import check_shape, read_int, read_ms
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
-from coordq.work.tasks.spec import TaskSpec, read_spec
+from coordq.work.tasks.options.spec import TaskSpec, read_spec
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from coordq.work.tasks.journal.model import HANDLED, STEP, SUCCEEDED, WAIT, Entr
 from coordq.work.tasks.journal.parsed import ParsedJournal
 from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.secret_arguments import names_in_headers, own_headers
-from coordq.work.tasks.spec import TaskSpec, read_spec, write_spec
+from coordq.work.tasks.options.spec import TaskSpec, read_spec, write_spec
+from coordq.work.tasks.values.secret_arguments import names_in_headers, own_headers
 
 FORMAT: Final = 1
 """The file format version. Users keep their files, so every version must remain readable."""

@@ -15,7 +15,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_is_text
 from coordq.work.tasks import arguments
 from coordq.work.tasks.model import HELD, RETRYING, Task, TaskState
-from coordq.work.tasks.option_values import to_unix_ms
+from coordq.work.tasks.options.values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
 
 if TYPE_CHECKING:

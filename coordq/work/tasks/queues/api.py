@@ -15,7 +15,7 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.queues.minute_counts import MINUTES_MAX, MinuteCounts, read_minute

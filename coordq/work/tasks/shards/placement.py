@@ -10,7 +10,7 @@ from zlib import crc32
 from coordq.base.ids import SHARDS_MAX, shard_of
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import LIMITS_SHARD
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 
 # Start the round-robin at a random shard, or every short-lived process would use shard 0.
 _first_turn = random.randrange(SHARDS_MAX)

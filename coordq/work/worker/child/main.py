@@ -60,7 +60,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.blobs.stores import has_store
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
-from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.backend.context_clients import ContextClients

@@ -19,7 +19,7 @@ from coordq.fleet.bus.calls.publish import reply_address
 from coordq.fleet.bus.sessions._sync.api import Session
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
-from coordq.work.tasks.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain
 from tests.fleet.bus.api.mailbox_helpers import (
     NAMES,
     open_mailboxes,

@@ -18,8 +18,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from coordq import Agent
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.catalog_entry import describe_handler
-from coordq.work.tasks.ambiguous_values import HEADER
 from coordq.work.tasks.catalog.validation import ArgumentValidator
+from coordq.work.tasks.values.ambiguous_values import HEADER
 
 pytestmark = pytest.mark.integration
 

@@ -15,10 +15,10 @@ from coordq.engine.async_engine import open_async_engine
 from coordq.errors import QueueFull
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.scheduler import Scheduler
+from coordq.work.tasks.options.typed import Priority
 from coordq.work.tasks.shards.api import rebalance, shed_for
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit, room_for, size_of
 from coordq.work.tasks.shards.placement import shard_of_schedule
-from coordq.work.tasks.typed_options import Priority
 from tests.lost_reply import late_repeat, run_sync
 from tests.proxy import LossyProxy
 from tests.stepping import stepped

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options.model import DEFAULTS
 from coordq.work.tasks.tenants import calls
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient

@@ -9,8 +9,8 @@ import pytest
 
 from coordq import Client, Flow
 from coordq.engine import keys
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.result_refs import attach_inputs
 from coordq.work.tasks.task_builder import TaskBuilder
 from tests.fixtures.processes import NewThreadWorker, NewWorker

@@ -19,10 +19,10 @@ from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
+from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.progress import Progress
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.running.outcomes import result_too_large

@@ -16,8 +16,8 @@ from coordq.testing import run_burst
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.context import Context
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.worker.child.running.result_validation import _read_answer
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
@@ -27,7 +27,7 @@ PAIR = """
     import os
     from pathlib import Path
     from coordq.work.handlers.agent import Agent
-    from coordq.work.tasks.backoff import Backoff
+    from coordq.work.tasks.options.backoff import Backoff
     from coordq.work.handlers.context import Context
 
     writer = Agent("writer", role="writer")

@@ -10,7 +10,7 @@ import pytest
 from coordq import Agent
 from coordq.base import clock, ids
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.worker.child.running.execution import Execution
 
 agent = Agent("test")

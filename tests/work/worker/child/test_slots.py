@@ -9,7 +9,7 @@ import pytest
 
 from coordq.base.ids import new_id
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.worker.child.claiming.slots import Slots
 from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
 from tests.claims import claim_of

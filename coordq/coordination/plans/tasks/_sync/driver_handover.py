@@ -13,7 +13,7 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, TaskNotFound
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 
 
 def last_driver(engine: Engine, plan: str, shard: int) -> LastDriver:

@@ -18,13 +18,13 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn
-from coordq.work.tasks.builtin_names import task_suffix
 from coordq.work.tasks.calls.budgets import check_budget, update_budget
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.options.builtin_names import task_suffix
 from coordq.work.tasks.shards._sync.api import flush_outbox
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.options import TaskTemplate
+    from coordq.work.tasks.options.model import TaskTemplate
 
 
 class ItemParent:

@@ -25,7 +25,7 @@ from coordq.interfaces.cli.shared_options import parse_json, read_option_value
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_time, format_time_of_day, one_line, value_text
-from coordq.work.tasks import ambiguous_values
+from coordq.work.tasks.values import ambiguous_values
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.copies.model import MessageCopy

@@ -30,7 +30,7 @@ from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.task_options import apply_quorum, from_file
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_number
-from coordq.work.tasks.options import merge_options
+from coordq.work.tasks.options.model import merge_options
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -12,8 +12,8 @@ from coordq.base.number_validation import whole
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_options import StepOptions
-from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.option_values import ATTEMPTS_MAX, check_backoff, to_seconds
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.options.values import ATTEMPTS_MAX, check_backoff, to_seconds
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -33,7 +33,7 @@ from coordq.work.limits.model import encode_limit_name
 from coordq.work.limits.step_calls import Pause, StepNeed, StepRequest, StepWait
 from coordq.work.tasks.control_exceptions import Parked, RateLimited
 from coordq.work.tasks.journal.model import WAIT
-from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.tasks.options.table import PRIORITIES
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import Reject, Retry
+from coordq.work.tasks.options.backoff import Backoff
 
 
 class StepOptions(NamedTuple):

@@ -18,7 +18,7 @@ from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.signatures import return_hint
 from coordq.errors import InvalidInput
-from coordq.work.tasks import type_codec
+from coordq.work.tasks.values import type_codec
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.steps.steps import StepCall

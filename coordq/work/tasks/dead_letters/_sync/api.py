@@ -29,7 +29,7 @@ from coordq.work.tasks.listing.model import (
     group_errors,
     select_dead_letters,
 )
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 _log = logging.getLogger("coordq.tasks")
 

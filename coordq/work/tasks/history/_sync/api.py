@@ -34,7 +34,7 @@ from coordq.work.tasks.history.stats import (
     read_counter,
     summarize,
 )
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 
 TASKS_MAX: Final = 10_000_000
 BYTES_MAX: Final = 2**30

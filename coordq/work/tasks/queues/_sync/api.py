@@ -14,7 +14,7 @@ from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
-from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
 from coordq.work.tasks.queues.calls import Queue

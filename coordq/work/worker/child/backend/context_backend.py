@@ -48,15 +48,15 @@ from coordq.work.handlers.spawn import (
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.calls import held, task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import with_tenant, without_shedding
+from coordq.work.tasks.options.builtin_names import DJANGO_TASK
+from coordq.work.tasks.options.model import with_tenant, without_shedding
+from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.output.calls import ChunkWrite
 from coordq.work.tasks.output.model import Chunk
 from coordq.work.tasks.output.sender import ChunkSender

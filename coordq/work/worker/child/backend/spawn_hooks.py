@@ -17,7 +17,7 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.enqueue_hooks import HookedCall, OutgoingTask
-from coordq.work.tasks.options import merge_options
+from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.worker.child.containment.run_threads import RunThreads
 

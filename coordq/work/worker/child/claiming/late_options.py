@@ -37,16 +37,16 @@ from coordq.work.tasks.catalog.late_declarations import (
     make_declaration,
     sweep,
 )
-from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.option_table import ON_DUPLICATE
-from coordq.work.tasks.options import DEFAULTS, TaskTemplate, make_template
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import DEFAULTS, TaskTemplate, make_template
+from coordq.work.tasks.options.table import ON_DUPLICATE
 from coordq.work.worker.child.running import outcomes
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
     from coordq.work.handlers.agent import Agent
     from coordq.work.tasks.calls.claim import Claim
-    from coordq.work.tasks.spec import TaskSpec
+    from coordq.work.tasks.options.spec import TaskSpec
 
 CHECK_S: Final = 60.0
 """How often a child checks that a shard still has its declarations."""

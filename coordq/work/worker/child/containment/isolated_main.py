@@ -30,7 +30,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.api import get_journal
 from coordq.work.tasks.journal.saved_state import SavedState
-from coordq.work.tasks.spec import read_spec
+from coordq.work.tasks.options.spec import read_spec
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.event_loop import run_until_done

@@ -41,8 +41,8 @@ from coordq.errors import InvalidInput
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.options.spec import write_spec
 from coordq.work.tasks.progress import read_progress
-from coordq.work.tasks.spec import write_spec
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.outcomes import Crashed

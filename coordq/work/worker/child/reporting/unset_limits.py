@@ -15,7 +15,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.work.limits.calls import get_limits
 from coordq.work.limits.model import LIMITS_SHARD, UNIQUE_KEY_LIMIT
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 
 NAMES_MAX: Final = 1000
 

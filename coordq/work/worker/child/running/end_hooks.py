@@ -20,11 +20,11 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.handlers.middleware import Hook
-from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs.model import inline_part, read_value
 from coordq.work.tasks.control_exceptions import Reject
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
-from coordq.work.tasks.secret_arguments import names_in_headers
+from coordq.work.tasks.options.backoff import Backoff
+from coordq.work.tasks.values.secret_arguments import names_in_headers
 
 TIMEOUT_S: Final = 300
 ATTEMPTS_MAX: Final = 1200

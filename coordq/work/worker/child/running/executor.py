@@ -52,7 +52,6 @@ from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.process import logs, trace_export
 from coordq.work.process.logs import TASK_LOGGER, claim_fields
-from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
 from coordq.work.tasks.control_exceptions import (
     ContinuedAsNew,
@@ -61,8 +60,9 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
     WaitRefused,
 )
-from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
+from coordq.work.tasks.values import ambiguous_values
+from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.child.backend.context_backend import ContextBackend
 from coordq.work.worker.child.backend.spawn_hooks import SpawnHooks
 from coordq.work.worker.child.claiming.suspect_lock import SUSPECT_CRASHES

@@ -48,7 +48,7 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
     Suspended,
 )
-from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.options.spec import MAX_ATTEMPTS
 from coordq.work.tasks.stored_error import (
     ORIGIN,
     Cancelled,

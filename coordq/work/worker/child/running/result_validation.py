@@ -22,7 +22,7 @@ from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
 from coordq.work.handlers import run_control
 from coordq.work.tasks.journal.model import SPAWN, Entry
-from coordq.work.tasks.secret_arguments import with_header
+from coordq.work.tasks.values.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context

@@ -35,7 +35,7 @@ from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import start_suspect
-from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
 from coordq.work.worker.child.claiming.suspect_lock import POLL_S, SUSPECT_CRASHES, SuspectLock

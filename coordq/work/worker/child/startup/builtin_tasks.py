@@ -13,7 +13,7 @@ from coordq.work.handlers import run_control
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware
-from coordq.work.tasks.builtin_names import EXPAND, SYNTHESIZE
+from coordq.work.tasks.options.builtin_names import EXPAND, SYNTHESIZE
 from coordq.work.worker.agent_counters import BUILTIN
 
 

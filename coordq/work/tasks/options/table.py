@@ -20,7 +20,7 @@ from coordq.base.wording import did_you_mean
 from coordq.engine.codes import OPTION, UNIQUE_MODE
 from coordq.errors import InvalidOption
 from coordq.work.limits.model import check_limits, check_units
-from coordq.work.tasks.option_values import (
+from coordq.work.tasks.options.values import (
     ATTEMPTS_MAX,
     check_backoff,
     check_bool,
@@ -33,7 +33,7 @@ from coordq.work.tasks.option_values import (
 )
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.backoff import Backoff
+    from coordq.work.tasks.options.backoff import Backoff
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ import typing
 from contextlib import suppress
 from typing import Any, Final
 
-from coordq.work.tasks.type_adapter import make_adapter
+from coordq.work.tasks.values.type_adapter import make_adapter
 
 _TEXT_TYPES: Final = frozenset(
     {

@@ -24,9 +24,9 @@ from coordq.errors import InvalidArguments, InvalidInput, is_error
 from coordq.fleet.bus import model as bu_model
 from coordq.work.handlers.replay.checkpoints import dump_checkpoint
 from coordq.work.handlers.signature import Signature
-from coordq.work.tasks.payload import dump_args
-from coordq.work.tasks.text_values import TextConverter
-from coordq.work.tasks.type_codec import first_line, short_repr
+from coordq.work.tasks.values.payload import dump_args
+from coordq.work.tasks.values.text_values import TextConverter
+from coordq.work.tasks.values.type_codec import first_line, short_repr
 from tests.forms import by_form
 from tests.raising import raises_code
 

@@ -1,7 +1,7 @@
 """Merges task options and compiles them into cached templates.
 
 A `TaskTemplate` holds everything that tasks with the same name and options share, already validated
-and encoded, so that an enqueue only adds an ID and arguments. `option_table.py` defines the
+and encoded, so that an enqueue only adds an ID and arguments. `table.py` defines the
 options, and `spec.py` defines the "spec line" that stores them. This module also finds the tenant
 and budgets that a new task inherits from the calling handler.
 """
@@ -32,9 +32,14 @@ from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
 from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
-from coordq.work.tasks.builtin_names import RESERVED
-from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
-from coordq.work.tasks.option_table import (
+from coordq.work.tasks.options.builtin_names import RESERVED
+from coordq.work.tasks.options.key_templates import (
+    KeyTemplate,
+    has_templates,
+    write_limit_templates,
+)
+from coordq.work.tasks.options.spec import MessageChain, TaskSpec, write_backoff, write_spec
+from coordq.work.tasks.options.table import (
     DEPENDS_ON,
     DURATION_OPTIONS,
     NAMES,
@@ -43,8 +48,7 @@ from coordq.work.tasks.option_table import (
     UNSET_BY_NONE,
     TaskOptions,
 )
-from coordq.work.tasks.option_values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
-from coordq.work.tasks.spec import MessageChain, TaskSpec, write_backoff, write_spec
+from coordq.work.tasks.options.values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
 
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most this multiple of its `delay`, unless `unique_for` is set."""
@@ -303,7 +307,7 @@ def options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
     """Reverses `options_to_json`."""
     converted = dict(options)
     if isinstance(converted.get("backoff"), str):
-        from coordq.work.tasks.backoff import decode_backoff
+        from coordq.work.tasks.options.backoff import decode_backoff
 
         converted["backoff"] = decode_backoff(converted["backoff"])
     for name in ("capabilities", "limits"):

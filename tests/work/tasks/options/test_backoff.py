@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidOption
-from coordq.work.tasks.backoff import (
+from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
+from coordq.work.tasks.options.backoff import (
     DELAY_MAX_S,
     FACTOR_MAX,
     Backoff,
     decode_backoff,
     encode_backoff,
 )
-from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from tests.raising import raises_code
 
 pytestmark = pytest.mark.integration

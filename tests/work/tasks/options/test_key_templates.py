@@ -17,8 +17,8 @@ from coordq.errors import InvalidArguments, InvalidInput, Refused, TaskFailed
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InlineRunner, InProcessWorker
-from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
-from coordq.work.tasks.key_templates import KeyField, KeyTemplate, fill_keys
+from coordq.work.tasks.options.key_templates import KeyField, KeyTemplate, fill_keys
+from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
 from tests.raising import raises_code
 from tests.waiting import wait_until
 

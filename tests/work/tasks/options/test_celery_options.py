@@ -11,7 +11,7 @@ from pydantic_core import to_json
 from coordq import Agent, Flow, SyncContext, get_client
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.testing import InlineRunner
-from coordq.work.tasks.option_table import NAMES, OPTIONS, UNSET_BY_NONE, TaskOptions
+from coordq.work.tasks.options.table import NAMES, OPTIONS, UNSET_BY_NONE, TaskOptions
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from coordq.base.masking import ALL_NAMES, find_secrets, is_secret_name, mask_texts, secret_texts
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.type_codec import short_repr
+from coordq.work.tasks.values.type_codec import short_repr
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

@@ -23,7 +23,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.errors import InvalidArguments, InvalidInput
 from coordq.work.limits.model import KEY_MAX, encode_limit_name
-from coordq.work.tasks.spec import TaskSpec
+from coordq.work.tasks.options.spec import TaskSpec
 
 TENANT_FIELD: Final = "tenant"
 NO_TENANT: Final = "-"
@@ -261,7 +261,7 @@ def _text_of_argument(
         raise _invalid_argument(task, name, "it is missing, and the task's key is made from it")
     value = arguments[name]
     if headers and field.kind == "str" and not isinstance(value, str):
-        from coordq.work.tasks.ambiguous_values import text_reading
+        from coordq.work.tasks.values.ambiguous_values import text_reading
 
         value = text_reading(name, value, headers)
     text = key_text(value, field.kind)

@@ -22,11 +22,11 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import OPTION
-from coordq.work.tasks.option_table import PRIORITIES, STORED, STORED_DURATIONS
-from coordq.work.tasks.option_values import ASSIGNEE_PREFIX, write_headers
+from coordq.work.tasks.options.table import PRIORITIES, STORED, STORED_DURATIONS
+from coordq.work.tasks.options.values import ASSIGNEE_PREFIX, write_headers
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.backoff import Backoff
+    from coordq.work.tasks.options.backoff import Backoff
 
 _FLOW_OPTION: Final = f" {OPTION.FLOW}=".encode()
 LETTERS: Final = tuple(letter for name, letter in vars(OPTION).items() if name.isupper())
@@ -155,7 +155,7 @@ class TaskSpec:
         return self.inherited_budgets + (() if self.budget is None else (task_id,))
 
     def shown_options(self) -> dict[str, Any]:
-        """Returns the options to display, which `option_table.py` marks as `shown`.
+        """Returns the options to display, which `table.py` marks as `shown`.
 
         An option that is not set has the value None.
         """
@@ -353,7 +353,7 @@ def _headers(token: str) -> dict[str, str]:
 
 def write_backoff(backoff: Backoff) -> str:
     """Encodes a backoff. The import is lazy because most tasks have no backoff."""
-    from coordq.work.tasks.backoff import encode_backoff
+    from coordq.work.tasks.options.backoff import encode_backoff
 
     return encode_backoff(backoff)
 
@@ -361,6 +361,6 @@ def write_backoff(backoff: Backoff) -> str:
 def _backoff(token: str | None) -> Backoff | None:
     if not token:
         return None
-    from coordq.work.tasks.backoff import decode_backoff
+    from coordq.work.tasks.options.backoff import decode_backoff
 
     return decode_backoff(token)

@@ -6,10 +6,10 @@ import typing
 from inspect import Parameter
 from typing import Any, Final
 
-from coordq.work.tasks.payload import is_model_class
-from coordq.work.tasks.secret_arguments import names_in_schema
-from coordq.work.tasks.text_values import TextConverter, has_text_type
-from coordq.work.tasks.type_codec import NotJSONSerializable, check_json, compile_arguments
+from coordq.work.tasks.values.payload import is_model_class
+from coordq.work.tasks.values.secret_arguments import names_in_schema
+from coordq.work.tasks.values.text_values import TextConverter, has_text_type
+from coordq.work.tasks.values.type_codec import NotJSONSerializable, check_json, compile_arguments
 
 MARK: Final = "$typed"
 """The key that marks a serialized model. Unmarked dicts stay dicts, whatever the type hint."""

@@ -1,11 +1,12 @@
-# Generated from ../api.py by scripts/generate: do not edit.
 """`client.tasks`: enqueue tasks, wait for their results, inspect and change them."""
+
+# This module has a sync twin: run scripts/generate after a change.
 
 from __future__ import annotations
 
 import builtins
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import EllipsisType
@@ -19,13 +20,13 @@ from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import dry_run, keys
-from coordq.engine._sync.api_base import APIBase
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_batcher import AsyncBatcher
+from coordq.engine.async_concurrency import per_loop
 from coordq.engine.codes import END_NOTICE
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
 from coordq.engine.schema import read_time
-from coordq.engine.sync_batcher import Batcher
-from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import (
     Conflict,
     CoordqError,
@@ -38,22 +39,20 @@ from coordq.errors import (
     UnrecognizedData,
     WaitTimeout,
 )
-from coordq.work.tasks import arguments
-from coordq.work.tasks._sync import operations
+from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.arguments import BaseHandle
-from coordq.work.tasks.blobs._sync import api as blobs
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
-from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import (
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import (
     TaskTemplate,
     current_tenant,
     merge_options,
@@ -62,12 +61,12 @@ from coordq.work.tasks.options import (
     with_parent_ids,
     with_tenant,
 )
-from coordq.work.tasks.payload import PAYLOAD_MAX
-from coordq.work.tasks.results._sync.handler_waits import check_tenant_permit
-from coordq.work.tasks.results._sync.progress_poller import TaskPoller
+from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, held_timeout, result_of
-from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
-from coordq.work.tasks.shards._sync.api import flush_outboxes
+from coordq.work.tasks.results.handler_waits import check_tenant_permit
+from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
+from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
@@ -75,21 +74,22 @@ from coordq.work.tasks.task_builder import (
     TaskBuilder,
     split_items,
 )
+from coordq.work.tasks.values.payload import PAYLOAD_MAX
 
 if TYPE_CHECKING:
-    from coordq._sync.client import Client
-    from coordq.work.claims._sync.api import ClaimedTask
+    from coordq.client import AsyncClient
+    from coordq.work.claims.api import AsyncClaimedTask
     from coordq.work.explain.deadlock import Deadlock
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.journal.saved_journal import SavedJournal
-    from coordq.work.tasks.listing._sync.search import TaskSearch
-    from coordq.work.tasks.output._sync.streams import OutputStreams
+    from coordq.work.tasks.listing.search import AsyncTaskSearch
+    from coordq.work.tasks.options.typed import EnqueueOptionsDict
     from coordq.work.tasks.output.model import OutputItem
+    from coordq.work.tasks.output.streams import AsyncOutputStreams
     from coordq.work.tasks.resume.model import ResumePreview, ResumeRecord
     from coordq.work.tasks.rewind.model import RewindPreview
-    from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -100,12 +100,12 @@ CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
 
 
-class TaskHandle(BaseHandle, Generic[R]):
+class AsyncTaskHandle(BaseHandle, Generic[R]):
     """A reference to an enqueued task, used to wait for, inspect or cancel it."""
 
     __slots__ = ("_tasks", "created", "id")
 
-    def __init__(self, tasks: TasksAPI, enqueued: EnqueueResult) -> None:
+    def __init__(self, tasks: AsyncTasksAPI, enqueued: EnqueueResult) -> None:
         self._tasks = tasks
         self.id = enqueued.id
         self.created = enqueued.created
@@ -116,7 +116,7 @@ class TaskHandle(BaseHandle, Generic[R]):
         """The task's id as a UUID, which is accepted wherever the id is."""
         return id_to_uuid(self.id)
 
-    def result(self, timeout: Duration | None = None) -> R:
+    async def result(self, timeout: Duration | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None means no limit.
 
         Raises:
@@ -127,62 +127,64 @@ class TaskHandle(BaseHandle, Generic[R]):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        return self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
+        return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
-    def follow(self, timeout: Duration | None = None) -> Iterator[Task]:
+    def follow(self, timeout: Duration | None = None) -> AsyncIterator[Task]:
         """Yields the task after each change until it ends. See `client.tasks.follow`."""
         return self._tasks.follow(self.id, timeout=timeout)
 
     def stream(
         self, *, after: str | None = None, children: bool = False, timeout: Duration | None = None
-    ) -> Iterator[OutputItem]:
+    ) -> AsyncIterator[OutputItem]:
         """Yields the task's output until the task ends. See `client.tasks.stream`."""
         return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
 
-    def describe(self) -> Task:
+    async def describe(self) -> Task:
         """Returns a snapshot of the task without waiting for it to end. Raises TaskNotFound."""
-        return self._tasks.get(self.id)
+        return await self._tasks.get(self.id)
 
-    def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:
+    async def cancel(
+        self, reason: str = "cancelled by request", *, force: bool = False
+    ) -> Cancellation:
         """Cancels the task, or asks its worker to stop it. `force` skips the clean-up steps."""
-        return self._tasks.cancel(self.id, reason=reason, force=force)
+        return await self._tasks.cancel(self.id, reason=reason, force=force)
 
     def __repr__(self) -> str:
-        return f"TaskHandle({self.id!r})"
+        return f"AsyncTaskHandle({self.id!r})"
 
 
-class TasksAPI(APIBase):
+class AsyncTasksAPI(AsyncAPIBase):
     """The tasks of a namespace."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: AsyncClient) -> None:
         engine = client.engine
         super().__init__(engine)
         self._client = client
         self._builder = TaskBuilder(engine.shards, engine.namespace)
-        self._catalog = CatalogCache(engine)
+        self._catalog = AsyncCatalogCache(engine)
         # Under asyncio, keep one batcher and one waiter per event loop. They hold futures, which
         # cannot be shared between loops.
-        self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
-        self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
-        self._poller = TaskPoller(engine, TASKS)
-        # Holds one `OutputStreams`, created on first use. It is kept in a dict so that threads
+        self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
+        self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
+        self._poller = AsyncTaskPoller(engine, TASKS)
+        # Holds one `AsyncOutputStreams`, created on first use. It is kept in a dict so that threads
         # that race to create it all get the same instance from `setdefault`, without a lock.
-        self._streams: dict[str, OutputStreams] = {}
+        self._streams: dict[str, AsyncOutputStreams] = {}
 
     @classmethod
-    def _for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client)
 
     # -- Enqueuing tasks ---------------------------------------------------------------------------
 
-    def enqueue(
+    async def enqueue(
         self,
         name: str,
         args: Mapping[str, Any] | None = None,
         /,
         **options: Unpack[EnqueueOptionsDict],
-    ) -> TaskHandle[Any]:
+    ) -> AsyncTaskHandle[Any]:
         """Enqueues a task by name. Takes the options of coordq.TaskOptionsDict, and `depends_on`.
 
         The options in the task's decorator are looked up in `client.catalog`, and options passed
@@ -207,27 +209,27 @@ class TasksAPI(APIBase):
         """
         if type(name) is HookedName:
             hooks = HookedCall(name, args, options)
-            handle = self._enqueue_call(*hooks.before())
+            handle = await self._enqueue_call(*hooks.before())
             hooks.after(handle)
         else:
-            handle = self._enqueue_call(name, args, options)
+            handle = await self._enqueue_call(name, args, options)
         if inline.runner is not None:
-            inline.runner.after_enqueue(self._engine)
+            await inline.runner.after_enqueue_async(self._engine)
         return handle
 
-    def _enqueue_call(
+    async def _enqueue_call(
         self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
-    ) -> TaskHandle[Any]:
+    ) -> AsyncTaskHandle[Any]:
         if "depends_on" in options:
             options = with_parent_ids(options)
-        resolved = self._catalog.resolve(name, options)
+        resolved = await self._catalog.resolve(name, options)
         with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
             if "depends_on" in options:
-                (result,) = self._enqueue_after([(name, args)], options)
+                (result,) = await self._enqueue_after([(name, args)], options)
             else:
-                result = self._enqueue(self._builder.build(name, args, resolved))
+                result = await self._enqueue(self._builder.build(name, args, resolved))
             note([result])
-        return TaskHandle(self, result)
+        return AsyncTaskHandle(self, result)
 
     def _prepare(
         self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
@@ -252,28 +254,28 @@ class TasksAPI(APIBase):
         self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
     ) -> tuple[TaskRequest, Callable[[], Any]]:
         with features.loading:
-            from coordq.work.flows._sync.dependencies import enqueue_prepared, prepare
+            from coordq.work.flows.dependencies import enqueue_prepared, prepare
         request, delay_ms = prepare(self._builder, name, args, options)
 
-        def send() -> EnqueueResult:
+        async def send() -> EnqueueResult:
             parents = options["depends_on"]
-            (result,) = enqueue_prepared(self._engine, [(request, delay_ms)], parents)
+            (result,) = await enqueue_prepared(self._engine, [(request, delay_ms)], parents)
             return result
 
         return request, send
 
-    def _handle(self, enqueued: EnqueueResult) -> TaskHandle[Any]:
-        return TaskHandle(self, enqueued)
+    def _handle(self, enqueued: EnqueueResult) -> AsyncTaskHandle[Any]:
+        return AsyncTaskHandle(self, enqueued)
 
-    def _enqueue_after(
+    async def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
     ) -> builtins.list[EnqueueResult]:
         with features.loading:
-            from coordq.work.flows._sync.dependencies import enqueue_after
+            from coordq.work.flows.dependencies import enqueue_after
         hooks = HookedBulk(self._handle)
-        return enqueue_after(self._engine, self._builder, items, options, hooks)
+        return await enqueue_after(self._engine, self._builder, items, options, hooks)
 
-    def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+    async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         # A dry run replays a handler without side effects, so skip the enqueue. This is not an
         # error: a handler may enqueue a task outside a step, and then repeats that call in every
         # replay.
@@ -282,10 +284,10 @@ class TasksAPI(APIBase):
             return EnqueueResult(request.id)
         try:
             if len(request.args) > PAYLOAD_MAX:
-                request = blobs.store_args(self._engine, request)
-            result = self._batcher.get().add(request)
+                request = await blobs.store_args(self._engine, request)
+            result = await self._batcher.get().add(request)
             if result.no_room:
-                result = self._enqueue_when_room(request)
+                result = await self._enqueue_when_room(request)
         except NotReplicated as error:
             # Add the task ID to the error. The task may already be stored, so the caller needs this
             # ID to repeat the call without creating a duplicate.
@@ -293,19 +295,19 @@ class TasksAPI(APIBase):
         enqueue.check_duplicate(request, result)
         return result
 
-    def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
+    async def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
         """Enqueues a task whose queue was full, either waiting for room or raising QueueFull.
 
         Tasks with on_full="reject" are retried here individually, because rejecting them in a batch
         would fail the whole batch.
         """
         if self._shards > 1 or request.template.on_full != "reject":
-            return operations.wait_for_room(self._engine, request)
-        return self._engine.run(enqueue.enqueue(request, on_full="reject"))
+            return await operations.wait_for_room(self._engine, request)
+        return await self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
-    def enqueue_many(
+    async def enqueue_many(
         self, items: Iterable[Item], /, **options: Unpack[EnqueueOptionsDict]
-    ) -> builtins.list[TaskHandle[Any]]:
+    ) -> builtins.list[AsyncTaskHandle[Any]]:
         """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
         Returns the handles in order. Items with an ordered or a unique key reach Redis in the order
@@ -325,22 +327,22 @@ class TasksAPI(APIBase):
         common = with_parent_ids(options) if "depends_on" in options else options
         with tracing.sending("enqueue", options.get("queue"), task_name) as note:
             if "depends_on" in common:
-                results = self._enqueue_after(items, common)
+                results = await self._enqueue_after(items, common)
             else:
                 hooks = HookedBulk(self._handle)
-                requests = self._build_many(items, common, hooks)
+                requests = await self._build_many(items, common, hooks)
                 try:
-                    results = self._enqueue_in_batches(requests, hooks.on_reply)
+                    results = await self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
                     raise with_task_ids(error, [request.id for request in requests]) from None
             note(results)
         if inline.runner is not None:
-            inline.runner.after_enqueue(self._engine)
-        return [TaskHandle(self, result) for result in results]
+            await inline.runner.after_enqueue_async(self._engine)
+        return [AsyncTaskHandle(self, result) for result in results]
 
-    def _build_many(
+    async def _build_many(
         self, items: Iterable[Item], common: Mapping[str, Any], hooks: HookedBulk
     ) -> builtins.list[TaskRequest]:
         requests: builtins.list[TaskRequest] = []
@@ -359,7 +361,7 @@ class TasksAPI(APIBase):
             except TypeError:  # an option is not hashable, such as a mapping
                 template = key = None
             if template is None:
-                options = self._catalog.resolve(name, merge_options(common, own))
+                options = await self._catalog.resolve(name, merge_options(common, own))
                 options = with_current_tenant(options)
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
@@ -371,19 +373,19 @@ class TasksAPI(APIBase):
             requests.append(self._builder.request(template, args, own.get("id", common_id)))
         return requests
 
-    def _enqueue_in_batches(
+    async def _enqueue_in_batches(
         self, requests: builtins.list[TaskRequest], on_reply: OnReply | None
     ) -> builtins.list[EnqueueResult]:
         if dry_run.current():
-            return [self._enqueue(request) for request in requests]
+            return [await self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
-                requests[index] = blobs.store_args(self._engine, request)
-        return operations.enqueue_in_batches(self._engine, requests, on_reply)
+                requests[index] = await blobs.store_args(self._engine, request)
+        return await operations.enqueue_in_batches(self._engine, requests, on_reply)
 
     # -- Waiting for task results ------------------------------------------------------------------
 
-    def run(
+    async def run(
         self,
         name: str,
         args: Mapping[str, Any] | None = None,
@@ -406,40 +408,40 @@ class TasksAPI(APIBase):
         hooks = HookedCall(name, args, given) if type(name) is HookedName else None
         if hooks:
             name, args, given = hooks.before()
-        resolved = self._catalog.resolve(name, given)
+        resolved = await self._catalog.resolve(name, given)
         # A task that blocks on another task of its own tenant can deadlock on the tenant's
         # concurrency limit. Check for that before enqueuing, so that a rejected call creates no
         # task.
         if own_tenant := current_tenant():
             tenant = with_tenant(resolved, own_tenant)["tenant"]
-            check_tenant_permit(self._engine, f"task {name!r}", tenant)
+            await check_tenant_permit(self._engine, f"task {name!r}", tenant)
         is_special = "depends_on" in given or given.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
-            handle = self._enqueue_call(name, args, given)
-            self._after_enqueue(handle, hooks)
-            return handle.result(limit)
+            handle = await self._enqueue_call(name, args, given)
+            await self._after_enqueue(handle, hooks)
+            return await handle.result(limit)
         reply_to = self._completions.get().reply_to
         with ExitStack() as stack:
             with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, reply_to=reply_to)
                 # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
-                enqueued = self._enqueue(request)
+                enqueued = await self._enqueue(request)
                 note([enqueued])
             if hooks:
                 hooks.after(self._handle(enqueued))
             if enqueued.created and enqueued.id == request.id:
                 try:
-                    task = wait(limit)
+                    task = await wait(limit)
                 except WaitTimeout as error:
-                    self._raise_if_held(request.id, error)
+                    await self._raise_if_held(request.id, error)
                     raise
-                return blobs.load_value(self._engine, result_of(task))
+                return await blobs.load_value(self._engine, result_of(task))
         # No task was created, because an existing task holds the unique key. Wait for that task
         # instead.
-        return self.result(enqueued.id, timeout=limit)
+        return await self.result(enqueued.id, timeout=limit)
 
-    def result(self, task_id: Id, *, timeout: Duration | None = None) -> Any:
+    async def result(self, task_id: Id, *, timeout: Duration | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None means no limit.
 
         For a task that requests a verdict, returns the same value as `client.verdicts.get`.
@@ -454,19 +456,19 @@ class TasksAPI(APIBase):
         """
         task_id = queries.check_task_id(task_id)
         try:
-            task = self._wait(task_id, timeout)
+            task = await self._wait(task_id, timeout)
         except WaitTimeout as error:
-            self._raise_if_held(task_id, error)
+            await self._raise_if_held(task_id, error)
             raise
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
-            return getattr(self._client, reader).get(task_id)
-        return blobs.load_value(self._engine, result)
+            return await getattr(self._client, reader).get(task_id)
+        return await blobs.load_value(self._engine, result)
 
-    def _wait(self, task_id: str, timeout: Duration | None) -> Task:
-        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+    async def _wait(self, task_id: str, timeout: Duration | None) -> Task:
+        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
-    def _raise_if_held(self, task_id: str, error: WaitTimeout) -> None:
+    async def _raise_if_held(self, task_id: str, error: WaitTimeout) -> None:
         """Raises a more specific WaitTimeout if the task is held, since waiting will not help."""
         with features.loading:
             from coordq.work.tasks.listing.calls import get_records
@@ -475,13 +477,13 @@ class TasksAPI(APIBase):
         # WaitTimeout nor delays it for long.
         with suppress(CoordqError):
             call = get_records(shard_of(task_id), [task_id], large=False)
-            (task,) = self._engine.run(call, Deadline(HELD_CHECK_S))
+            (task,) = await self._engine.run(call, Deadline(HELD_CHECK_S))
         if task is not None and task.held:
             raise held_timeout(task_id) from error
 
     # -- Inspecting tasks --------------------------------------------------------------------------
 
-    def get(self, task_id: Id, *, load_blobs: bool = True) -> Task:
+    async def get(self, task_id: Id, *, load_blobs: bool = True) -> Task:
         """Returns a current snapshot of a task.
 
         Args:
@@ -495,29 +497,29 @@ class TasksAPI(APIBase):
             InvalidSetting: A value is in a blob store, but none is configured (`no-blob-store`).
             CoordqError: A large value is missing from the blob store (`blob-lost`).
         """
-        task = (self._engine.run(get_task(task_id))).task
-        return blobs.load_task(self._engine, task, from_store=load_blobs)
+        task = (await self._engine.run(get_task(task_id))).task
+        return await blobs.load_task(self._engine, task, from_store=load_blobs)
 
-    def why(self, task_id: Id) -> str:
+    async def why(self, task_id: Id) -> str:
         """Explains in a sentence why a task or a flow is not running.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         with features.loading:
-            from coordq.work.explain._sync.api import explain_task
-        return explain_task(self._engine, as_id(task_id))
+            from coordq.work.explain.api import explain_task
+        return await explain_task(self._engine, as_id(task_id))
 
-    def deadlocks(self) -> builtins.list[Deadlock]:
+    async def deadlocks(self) -> builtins.list[Deadlock]:
         """Finds tasks that hold a permit or key needed by the task they are waiting for.
 
         Confirming a deadlock takes up to three seconds. The call is read-only.
         """
         with features.loading:
-            from coordq.work.explain._sync.wait_graph import find_deadlocks
-        return find_deadlocks(self._engine)
+            from coordq.work.explain.wait_graph import find_deadlocks
+        return await find_deadlocks(self._engine)
 
-    def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
+    async def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps of a task that have ended or are being retried, oldest first.
 
         `load_blobs` and the errors are the same as for `get`. If a nearly full Redis has deleted
@@ -525,18 +527,18 @@ class TasksAPI(APIBase):
         """
         task_id = queries.check_task_id(task_id)
         with features.loading:
-            from coordq.work.tasks.journal._sync.api import get_steps
+            from coordq.work.tasks.journal.api import get_steps
 
-        return get_steps(self._engine, task_id, load_blobs=load_blobs)
+        return await get_steps(self._engine, task_id, load_blobs=load_blobs)
 
-    def resumes(self, task_id: Id) -> builtins.list[ResumeRecord]:
+    async def resumes(self, task_id: Id) -> builtins.list[ResumeRecord]:
         """Returns a record of each `resume` call for a task, oldest first. Raises TaskNotFound."""
         with features.loading:
-            from coordq.work.tasks.resume._sync.api import get_resumes
+            from coordq.work.tasks.resume.api import get_resumes
 
-        return get_resumes(self._engine, queries.check_task_id(task_id))
+        return await get_resumes(self._engine, queries.check_task_id(task_id))
 
-    def journal(self, task_id: Id, *, show_secrets: bool = False) -> SavedJournal:
+    async def journal(self, task_id: Id, *, show_secrets: bool = False) -> SavedJournal:
         """Returns the data needed to replay a task with `coordq.testing.check_replay`.
 
         The task may be unfinished, or have ended. Values from the blob store are included.
@@ -550,38 +552,38 @@ class TasksAPI(APIBase):
             CoordqError: Any error that `get` raises.
         """
         with features.loading:
-            from coordq.work.tasks.journal._sync.export import export_journal
+            from coordq.work.tasks.journal.export import export_journal
 
-        journal = export_journal(self._engine, queries.check_task_id(task_id))
+        journal = await export_journal(self._engine, queries.check_task_id(task_id))
         return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
 
-    def children(self, task_id: Id) -> dict[str, str]:
+    async def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         with features.loading:
-            from coordq.work.tasks.journal._sync.api import get_children
+            from coordq.work.tasks.journal.api import get_children
 
-        return get_children(self._engine, queries.check_task_id(task_id))
+        return await get_children(self._engine, queries.check_task_id(task_id))
 
-    def budgets(self, task_id: Id) -> builtins.list[Budget]:
+    async def budgets(self, task_id: Id) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, outermost first. Raises TaskNotFound."""
         with features.loading:
-            from coordq.work.tasks._sync import budgets
+            from coordq.work.tasks import budgets
 
-        return budgets.get_budgets(self._engine, self.get(task_id, load_blobs=False))
+        return await budgets.get_budgets(self._engine, await self.get(task_id, load_blobs=False))
 
-    def logs(self, task_id: Id) -> builtins.list[str]:
+    async def logs(self, task_id: Id) -> builtins.list[str]:
         """Returns a task's last 1,000 log lines, oldest first. Logs are kept for a day."""
         task_id = queries.check_task_id(task_id)
         shard = shard_of(task_id)
         key = keys.log(keys.root(self._namespace, shard), task_id)
-        lines: builtins.list[bytes] = self._engine.execute(shard, "LRANGE", key, 0, -1)
+        lines: builtins.list[bytes] = await self._engine.execute(shard, "LRANGE", key, 0, -1)
         return [line.decode(errors="replace") for line in lines]
 
-    def progress(self, task_id: Id) -> dict[str, Any] | None:
+    async def progress(self, task_id: Id) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
-        return (self.get(task_id, load_blobs=False)).progress
+        return (await self.get(task_id, load_blobs=False)).progress
 
-    def follow(self, task_id: Id, *, timeout: Duration | None = None) -> Iterator[Task]:
+    def follow(self, task_id: Id, *, timeout: Duration | None = None) -> AsyncIterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.
 
         The last snapshot shows the ended task with its `result` or `error`. All tasks that a client
@@ -610,7 +612,7 @@ class TasksAPI(APIBase):
         after: str | None = None,
         children: bool = False,
         timeout: Duration | None = None,
-    ) -> Iterator[OutputItem]:
+    ) -> AsyncIterator[OutputItem]:
         """Yields the values a task passes to `ctx.emit`, then an item for the task's outcome.
 
         Args:
@@ -631,25 +633,25 @@ class TasksAPI(APIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        from coordq.work.tasks.output._sync.streams import OutputStreams
+        from coordq.work.tasks.output.streams import AsyncOutputStreams
 
         task_id = queries.check_task_id(task_id)
         check_shards_exist([task_id], self._shards)
         if (streams := self._streams.get("output")) is None:
-            streams = self._streams.setdefault("output", OutputStreams(self._engine))
+            streams = self._streams.setdefault("output", AsyncOutputStreams(self._engine))
         limit = arguments.timeout("timeout", timeout)
         return streams.read(task_id, after or "", limit, children=children)
 
     # -- Listing, counting and cancelling tasks ----------------------------------------------------
 
-    def _search(self, wanted: Selection, *, ended: bool = True) -> TaskSearch:
+    def _search(self, wanted: Selection, *, ended: bool = True) -> AsyncTaskSearch:
         # Imported lazily so that a process that only enqueues starts faster.
         with features.loading:
-            from coordq.work.tasks.listing._sync.search import TaskSearch
+            from coordq.work.tasks.listing.search import AsyncTaskSearch
 
-        return TaskSearch(self._engine, wanted, ended=ended)
+        return AsyncTaskSearch(self._engine, wanted, ended=ended)
 
-    def list(
+    async def list(
         self,
         *,
         state: TaskState | str | None = None,
@@ -695,9 +697,9 @@ class TasksAPI(APIBase):
         search = self._search(select(state, **filters))
         search.large_results = large_results
         search.where = where
-        return search.page(limit, cursor, max_scanned)
+        return await search.page(limit, cursor, max_scanned)
 
-    def count(
+    async def count(
         self,
         *,
         state: TaskState | str | None = None,
@@ -710,9 +712,9 @@ class TasksAPI(APIBase):
         the count is a lower bound and its `exact` attribute is False.
         """
         search = self._search(select(state, **filters))
-        return TaskCount(len(search.rows(max_scanned)), exact=search.is_exhausted)
+        return TaskCount(len(await search.rows(max_scanned)), exact=search.is_exhausted)
 
-    def cancel_many(
+    async def cancel_many(
         self,
         *,
         state: TaskState | str | None = None,
@@ -736,18 +738,18 @@ class TasksAPI(APIBase):
         for _ in range(CANCEL_PASSES):
             search = self._search(wanted, ended=False)
             before = len(done)
-            for row in search.rows():
+            for row in await search.rows():
                 is_spared = row.name == END_NOTICE.NAME and wanted.queue != END_NOTICE.QUEUE
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done and not is_spared:
-                        result = self._cancel(row.id, reason, wanted.state, force=force)
+                        result = await self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
                 break
         return len(done)
 
-    def cancel(
+    async def cancel(
         self, task_id: Id, *, reason: str = "cancelled by request", force: bool = False
     ) -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
@@ -765,27 +767,27 @@ class TasksAPI(APIBase):
             TaskNotFound: There is no such task, or it has expired.
         """
         task_id = queries.check_task_id(task_id)
-        return self._cancel(task_id, check_is_text("reason", reason), force=force)
+        return await self._cancel(task_id, check_is_text("reason", reason), force=force)
 
-    def _cancel(
+    async def _cancel(
         self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
     ) -> Cancellation:
         with features.loading:
             from coordq.work.tasks.calls.maintenance import promote_due
         first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
-        cancellation, more = self._engine.run(first_page)
+        cancellation, more = await self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
-            page = self._engine.run(promote_due(shard_of(task_id)))
+            page = await self._engine.run(promote_due(shard_of(task_id)))
             if page.due_in_ms != 0:
                 break
         if self._shards > 1:
             with suppress(RedisUnreachable):
-                flush_outboxes(self._engine, shard_of(task_id))
+                await flush_outboxes(self._engine, shard_of(task_id))
         return cancellation
 
     # -- Purging results, and resuming, retrying and claiming tasks --------------------------------
 
-    def purge_results(
+    async def purge_results(
         self, *, queue: str | None = None, name: str | None = None, older_than: Duration = 0
     ) -> int:
         """Deletes succeeded and cancelled tasks now, instead of after their `result_ttl`.
@@ -813,19 +815,21 @@ class TasksAPI(APIBase):
         age_ms = round(1000 * to_seconds("older_than", older_than))
         deleted = 0
         for shard in range(self._shards):
-            before_ms = read_time(self._engine.execute(shard, "TIME")) - age_ms
+            before_ms = read_time(await self._engine.execute(shard, "TIME")) - age_ms
             call = purge_results(shard, queue=queue, name=name, before_ms=before_ms)
-            deleted += self._engine.run(call)
+            deleted += await self._engine.run(call)
         return deleted
 
-    def preview_resume(self, task_id: Id) -> ResumePreview:
+    async def preview_resume(self, task_id: Id) -> ResumePreview:
         """Returns the stored outcomes that `resume` would skip. Raises the same errors."""
         with features.loading:
-            from coordq.work.tasks.resume._sync.api import plan_resume
-        details = self._engine.run(get_task(task_id))
-        return (plan_resume(self._engine, details.task)).preview
+            from coordq.work.tasks.resume.api import plan_resume
+        details = await self._engine.run(get_task(task_id))
+        return (await plan_resume(self._engine, details.task)).preview
 
-    def resume(self, task_id: Id, *, by: str = "", expected_digest: str | None = None) -> Task:
+    async def resume(
+        self, task_id: Id, *, by: str = "", expected_digest: str | None = None
+    ) -> Task:
         """Resumes a task that is held because the current code does not match its journal.
 
         After the first mismatch, the new code still receives each stored outcome that it asks for.
@@ -846,19 +850,19 @@ class TasksAPI(APIBase):
             InvalidInput: `by` is not a string of at most 100 characters.
         """
         with features.loading:
-            from coordq.work.tasks.resume._sync.api import resume
+            from coordq.work.tasks.resume.api import resume
 
         task_id = queries.check_task_id(task_id)
-        resume(self._engine, task_id, by=by, digest=expected_digest)
-        return self.get(task_id, load_blobs=False)
+        await resume(self._engine, task_id, by=by, digest=expected_digest)
+        return await self.get(task_id, load_blobs=False)
 
-    def preview_retry(self, task_id: Id, *, from_step: str) -> RewindPreview:
+    async def preview_retry(self, task_id: Id, *, from_step: str) -> RewindPreview:
         """Describes what `retry` would do with this `from_step`. Raises the same errors."""
         with features.loading:
-            from coordq.work.tasks.rewind._sync.api import plan_rewind
-        return (plan_rewind(self._client, as_id(task_id), from_step)).preview
+            from coordq.work.tasks.rewind.api import plan_rewind
+        return (await plan_rewind(self._client, as_id(task_id), from_step)).preview
 
-    def retry(
+    async def retry(
         self,
         task_id: Id,
         *,
@@ -896,22 +900,19 @@ class TasksAPI(APIBase):
                 does not name exactly one step.
         """
         with features.loading:
-            from coordq.work.tasks._sync import budgets
-            from coordq.work.tasks.dead_letters._sync.requeue import (
-                read_option_changes,
-                requeue_one,
-            )
+            from coordq.work.tasks import budgets
             from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
-            from coordq.work.tasks.listing._sync.search import read_specs
-            from coordq.work.tasks.rewind._sync.api import read_advice, rewind
+            from coordq.work.tasks.dead_letters.requeue import read_option_changes, requeue_one
+            from coordq.work.tasks.listing.search import read_specs
+            from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
         changes = {}
         if current_options:
-            tasks = read_specs(self._engine, [task_id])
-            changes = read_option_changes(self._engine, tasks.values())
+            tasks = await read_specs(self._engine, [task_id])
+            changes = await read_option_changes(self._engine, tasks.values())
         if from_step is not None:
-            rewind(
+            await rewind(
                 self._client,
                 task_id,
                 from_step,
@@ -919,26 +920,26 @@ class TasksAPI(APIBase):
                 budget=budget,
                 changes=changes.get(task_id, ""),
             )
-            return self.get(task_id, load_blobs=False)
+            return await self.get(task_id, load_blobs=False)
         if expected_version is not None:
             raise InvalidOption("expected_version needs from_step.", option="expected_version")
-        if advice := read_advice(self._engine, task_id):
+        if advice := await read_advice(self._engine, task_id):
             _log.warning("Task %s may only fail again. %s", task_id, advice)
         on_full = "wait"
         if budget is not None:
-            requeue_one(self._engine, task_id, partial(check_requeue, states=RETRYABLE))
+            await requeue_one(self._engine, task_id, partial(check_requeue, states=RETRYABLE))
             # Requeue this task even if the queue is full. `set_budget` requeues the task's
             # descendants first, and they may take the remaining room.
             on_full = "force"
-            task = self.get(task_id, load_blobs=False)
-            budgets.set_budget(self._engine, task, budget)
+            task = await self.get(task_id, load_blobs=False)
+            await budgets.set_budget(self._engine, task, budget)
         make_call = partial(requeue_tasks, on_full=on_full, changes=changes)
-        answer = requeue_one(self._engine, task_id, make_call)
+        answer = await requeue_one(self._engine, task_id, make_call)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 with features.loading:
-                    from coordq.work.flows._sync.lookup import get_flow_view
-                flow = get_flow_view(self._engine, task_id, nodes=False)
+                    from coordq.work.flows.lookup import get_flow_view
+                flow = await get_flow_view(self._engine, task_id, nodes=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -953,13 +954,15 @@ class TasksAPI(APIBase):
                 id=task_id,
                 state=answer,
             )
-        return self.get(task_id, load_blobs=False)
+        return await self.get(task_id, load_blobs=False)
 
     @overload
-    def claim(self, task_id: Id, *, expected_version: int | None = None, me: str) -> TaskClaim: ...
+    async def claim(
+        self, task_id: Id, *, expected_version: int | None = None, me: str
+    ) -> TaskClaim: ...
 
     @overload
-    def claim(
+    async def claim(
         self,
         *,
         me: str,
@@ -970,9 +973,9 @@ class TasksAPI(APIBase):
         queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
-    ) -> ClaimedTask | None: ...
+    ) -> AsyncClaimedTask | None: ...
 
-    def claim(
+    async def claim(
         self,
         task_id: Id | EllipsisType = ...,
         *,
@@ -985,7 +988,7 @@ class TasksAPI(APIBase):
         queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
-    ) -> TaskClaim | ClaimedTask | None:
+    ) -> TaskClaim | AsyncClaimedTask | None:
         """Claims one task, which the caller then runs itself, without a worker.
 
         Without `task_id` it returns the most urgent matching task, or None if none may start.
@@ -1020,8 +1023,8 @@ class TasksAPI(APIBase):
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             fit = {"role": role, "capabilities": capabilities, "names": names, "queues": queues}
             with features.loading:
-                from coordq.work.claims._sync.api import claim_task
-            return claim_task(
+                from coordq.work.claims.api import claim_task
+            return await claim_task(
                 self._client, me, wait, lease=lease, allow_declared=allow_declared, **fit
             )
         has_filter = role or capabilities or names or queues or allow_declared
@@ -1033,9 +1036,9 @@ class TasksAPI(APIBase):
         version = -1 if expected_version is None else whole("expected_version", expected_version)
         arguments.claimant(me)
         call = claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
-        return claim.as_task_claim(self._engine.run(call))
+        return claim.as_task_claim(await self._engine.run(call))
 
-    def claimed(self, token: str, *, me: str = "") -> ClaimedTask:
+    async def claimed(self, token: str, *, me: str = "") -> AsyncClaimedTask:
         """Returns a task claimed earlier, possibly by another process, and renews its lease.
 
         Args:
@@ -1048,22 +1051,22 @@ class TasksAPI(APIBase):
             StaleClaim: The claim has ended, or the task has been claimed again.
         """
         with features.loading:
-            from coordq.work.claims._sync.api import resume_claim
-        return resume_claim(self._client, token, check_is_text("me", me))
+            from coordq.work.claims.api import resume_claim
+        return await resume_claim(self._client, token, check_is_text("me", me))
 
     # -- Approving and signalling tasks ------------------------------------------------------------
 
-    def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
+    async def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
         """Returns the pending approvals, oldest first. `task_id` selects one task or flow."""
         task_id = as_id(task_id)
-        requests = operations.list_approvals(self._engine, task_id)
+        requests = await operations.list_approvals(self._engine, task_id)
         if task_id and not requests:
             with features.loading:
-                from coordq.work.flows._sync.approvals import list_flow_approvals
-            requests = list_flow_approvals(self._engine, task_id)
+                from coordq.work.flows.approvals import list_flow_approvals
+            requests = await list_flow_approvals(self._engine, task_id)
         return requests
 
-    def approve(
+    async def approve(
         self,
         task_id: Id,
         node: str = "",
@@ -1090,10 +1093,10 @@ class TasksAPI(APIBase):
         """
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         with features.loading:
-            from coordq.work.flows._sync.approvals import answer as answer_approval
-        answer_approval(self._engine, as_id(task_id), node, approved=True, **answer)
+            from coordq.work.flows.approvals import answer as answer_approval
+        await answer_approval(self._engine, as_id(task_id), node, approved=True, **answer)
 
-    def reject(
+    async def reject(
         self,
         task_id: Id,
         node: str = "",
@@ -1108,11 +1111,11 @@ class TasksAPI(APIBase):
         The arguments and errors are the same as for `approve`.
         """
         with features.loading:
-            from coordq.work.flows._sync.approvals import answer as answer_approval
+            from coordq.work.flows.approvals import answer as answer_approval
         answer = {"by": by, "note": note, "key": key, "request": request}
-        answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
+        await answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
 
-    def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
+    async def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns how many were woken.
 
         To reach only one task, such as a chat, use `signal_with_start`.
@@ -1133,7 +1136,7 @@ class TasksAPI(APIBase):
             call = approvals_and_signals.send_signal(shard, name, value, ttl=keep, nonce=nonce)
             more = True
             while more:
-                reply = self._engine.run(call)
+                reply = await self._engine.run(call)
                 woken += reply.woken
                 more = reply.more
         if ttl is None and not woken:
@@ -1144,9 +1147,9 @@ class TasksAPI(APIBase):
             )
         return woken
 
-    def signal_with_start(
+    async def signal_with_start(
         self, task: Item, name: str, value: Any = None, *, idempotency_key: str | None = None
-    ) -> TaskHandle[Any]:
+    ) -> AsyncTaskHandle[Any]:
         """Sends a signal to the task that holds a unique key, enqueuing the task if necessary.
 
         The signal is kept until the task waits for its name. Each signal goes to exactly one wait,
@@ -1184,7 +1187,7 @@ class TasksAPI(APIBase):
         hooks = HookedCall(task_name, args, options) if type(task_name) is HookedName else None
         if hooks:
             task_name, args, options = hooks.before()
-        resolved = self._catalog.resolve(task_name, options)
+        resolved = await self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
         # A task may send a signal to itself, by giving its own unique key. By default, that would
         # raise DuplicateTask, so ask for the existing task to be returned instead.
@@ -1192,22 +1195,22 @@ class TasksAPI(APIBase):
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
             request = self._builder.build(task_name, args, resolved)
             make_call = partial(calls.signal_with_start, signal)
-            result = operations.enqueue(self._engine, request, make_call)
+            result = await operations.enqueue(self._engine, request, make_call)
             note([result])
         handle = self._handle(result)
-        self._after_enqueue(handle, hooks)
+        await self._after_enqueue(handle, hooks)
         return handle
 
-    def _after_enqueue(self, handle: TaskHandle[Any], hooks: HookedCall | None) -> None:
+    async def _after_enqueue(self, handle: AsyncTaskHandle[Any], hooks: HookedCall | None) -> None:
         if hooks:
             hooks.after(handle)
         if inline.runner is not None:
-            inline.runner.after_enqueue(self._engine)
+            await inline.runner.after_enqueue_async(self._engine)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Flushes pending enqueues and stops waiting for results."""
-        self._catalog.wait_for_requests()
-        self._batcher.close()
-        self._completions.close()
+        await self._catalog.wait_for_requests()
+        await self._batcher.close()
+        await self._completions.close()
         if streams := self._streams.get("output"):
-            streams.close()
+            await streams.close()

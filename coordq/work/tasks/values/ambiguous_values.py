@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.file_reader import UnquotedScalar, as_value, scalar_value
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.work.tasks.option_values import HEADERS_MAX
+from coordq.work.tasks.options.values import HEADERS_MAX
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

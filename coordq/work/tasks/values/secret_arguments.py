@@ -16,7 +16,7 @@ from coordq.base.json_fields import parse_object, read_json
 from coordq.base.masking import ALL_NAMES, MASK, find_secrets, may_have_secrets, secret_texts
 from coordq.errors import InvalidArguments
 from coordq.work.tasks import end_notices
-from coordq.work.tasks.round_trip import is_secret
+from coordq.work.tasks.values.round_trip import is_secret
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim

@@ -11,8 +11,9 @@ from coordq.work.flows.flow import EDGE_OPTIONS
 from coordq.work.flows.typed_options import NodeOptionsDict
 from coordq.work.handlers.agent import _ENQUEUE_ONLY_OPTIONS
 from coordq.work.handlers.injection import is_context
-from coordq.work.tasks import option_table, typed_options
-from coordq.work.tasks.option_table import NOT_IN_FLOWS, PRIORITIES
+from coordq.work.tasks.options import table as option_table
+from coordq.work.tasks.options import typed as typed_options
+from coordq.work.tasks.options.table import NOT_IN_FLOWS, PRIORITIES
 
 NAMES = set(option_table.NAMES)
 

@@ -22,10 +22,10 @@ from typing import Any, Final
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
-from coordq.work.tasks.payload import DEPTH_MAX
-from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
-from coordq.work.tasks.secret_arguments import unmask
-from coordq.work.tasks.type_adapter import make_adapter
+from coordq.work.tasks.values.payload import DEPTH_MAX
+from coordq.work.tasks.values.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
+from coordq.work.tasks.values.secret_arguments import unmask
+from coordq.work.tasks.values.type_adapter import make_adapter
 
 if typing.TYPE_CHECKING:
     from pydantic_core import CoreSchema

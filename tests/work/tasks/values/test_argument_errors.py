@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic_core import ErrorDetails
 
-from coordq.work.tasks.argument_errors import explain_problems, no_such_parameter
+from coordq.work.tasks.values.argument_errors import explain_problems, no_such_parameter
 
 
 def problem(kind: str, *path: str, given: Any = 7) -> ErrorDetails:

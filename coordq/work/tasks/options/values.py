@@ -1,4 +1,4 @@
-"""Validates and converts option values. `option_table.py` maps each option to its validator."""
+"""Validates and converts option values. `table.py` maps each option to its validator."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def check_text(option: str, value: object) -> None:
 def check_backoff(option: str, value: object) -> None:
     """Raises InvalidOption unless the value is a Backoff."""
     # Imported lazily, because most tasks have no backoff.
-    from coordq.work.tasks.backoff import Backoff
+    from coordq.work.tasks.options.backoff import Backoff
 
     if not isinstance(value, Backoff):
         raise InvalidOption(f"{option}={value!r}: give a coordq.Backoff.", option=option)

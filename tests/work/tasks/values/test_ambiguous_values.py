@@ -17,7 +17,7 @@ from coordq.base.file_reader import as_value, parse
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.flows.file.parser import parse_file
-from coordq.work.tasks.ambiguous_values import (
+from coordq.work.tasks.values.ambiguous_values import (
     HEADER,
     AmbiguousValue,
     from_yaml,

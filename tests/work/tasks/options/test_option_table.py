@@ -17,12 +17,19 @@ from coordq.interfaces.cli.task_options import enqueue_options, execution_option
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.flows.file.values import FieldReader, read_data
-from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.catalog.declared_options import TOO_LATE, with_declared_options
 from coordq.work.tasks.catalog.late_declarations import make_declaration
-from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option, TaskOptions
-from coordq.work.tasks.options import DEFAULTS, make_template, merge_options
-from coordq.work.tasks.spec import LETTERS, TaskSpec, read_spec, write_spec
+from coordq.work.tasks.options.builtin_names import check_not_reserved
+from coordq.work.tasks.options.model import DEFAULTS, make_template, merge_options
+from coordq.work.tasks.options.spec import LETTERS, TaskSpec, read_spec, write_spec
+from coordq.work.tasks.options.table import (
+    NAMES,
+    NOT_IN_FLOWS,
+    OPTIONS,
+    STORED,
+    Option,
+    TaskOptions,
+)
 from tests.raising import raises_code
 
 EXAMPLES: dict[str, tuple[Any, str]] = {
