@@ -19,9 +19,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+import httpx
+
 import coordq
 from coordq import Client, Context
 from coordq.errors import BreakerOpen, TaskCancelled, TaskFailed
+from coordq.integrations.any_agent import durable_models, durable_tool
 
 PHASE: Final = os.environ.get("PHASE", "")
 """`begin` or `finish`. Steps return it, so a result shows which of them were paid for again."""
@@ -144,6 +147,31 @@ async def changed(ctx: Context) -> list[Any]:
     result = await ctx.step("renamed" if is_renamed else "draft", phase)
     await ctx.wait_approval("go on")
     return [is_patched, result]
+
+
+def answer_as_a_model(_request: httpx.Request) -> httpx.Response:
+    choice = {"message": {"role": "assistant", "content": PHASE}, "finish_reason": "stop"}
+    usage = {"prompt_tokens": 20, "completion_tokens": 10, "total_tokens": 30}
+    return httpx.Response(200, json={"choices": [choice], "usage": usage})
+
+
+@durable_tool
+def look_up(order: int) -> str:
+    return f"{order} in {PHASE}"
+
+
+@durable_tool(approval=True)
+def refund(order: int) -> str:
+    return f"{order} in {PHASE}"
+
+
+@agent.task(budget=100)
+def support() -> list[str]:
+    """The keys of its steps are hashes, so a change in how they are made repeats the calls."""
+    body = {"model": "small", "messages": [{"role": "user", "content": "Refund order 17"}]}
+    with durable_models(), httpx.Client(transport=httpx.MockTransport(answer_as_a_model)) as http:
+        response = http.post("http://model.example/v1/chat/completions", json=body)
+        return [response.json()["choices"][0]["message"]["content"], look_up(17), refund(17)]
 
 
 class Announcer(coordq.Middleware):
@@ -359,6 +387,18 @@ class StepsBeforeApproval(Scenario):
         expect([budget.spent for budget in self.tasks.budgets(begun)], [30])
 
 
+class AgentWithoutAnAdapter(Scenario):
+    def begin(self) -> Any:
+        handle = support.delay()
+        wait_until(lambda: self.tasks.approvals(handle.id))
+        return self.reach("suspended", handle)
+
+    def finish(self, begun: Any) -> None:
+        self.tasks.approve(begun)
+        expect(self.result(begun), ["begin", "17 in begin", "17 in finish"])
+        expect([budget.spent for budget in self.tasks.budgets(begun)], [30])
+
+
 class Signals(Scenario):
     def begin(self) -> Any:
         self.tasks.signal("first", "received", ttl=A_WEEK)
@@ -532,6 +572,28 @@ class SharedPlan(Scenario):
             plan.add("deploy", title="Deploy")
         with self.client.plans.open("release", me="ann") as plan:
             expect(sorted(item.title for item in plan), ["Deploy", "Review the migration"])
+
+
+class ReopenedItem(Scenario):
+    def begin(self) -> Any:
+        with self.client.plans.open("page", me="ann") as plan:
+            plan.add("build", title="Build the page")
+            plan.sync()
+            cursor = self.client.plans.wait("page", timeout=0).cursor
+            claim = plan.claim("build")
+            assert claim is not None
+            claim.finish("a first version")
+            plan.refresh()
+            plan["build"].update(status="todo", reason="It has no test")
+        return cursor
+
+    def finish(self, begun: Any) -> None:
+        news = self.client.plans.wait("page", after=begun, timeout=WAIT_S)
+        expect({event.item for event in news.events}, {"build"})
+        item = self.client.plans.get("page")["build"]
+        expect((item.round, item.reason), (2, "It has no test"))
+        assert item.earlier_task_id is not None
+        expect(self.result(item.earlier_task_id), "a first version")
 
 
 class RunningPlan(Scenario):
