@@ -15,7 +15,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import connect_errors, fake
 from coordq.engine.async_pool import HEARTBEATS, PipelinedConnection, Purpose, ShardPool, ShardPools
-from coordq.engine.async_socket import AsyncRedisPyConnection, AsyncSocketConnection, is_plain
+from coordq.engine.async_socket import AsyncSocketConnection
 from coordq.engine.async_timeout import AnswerTimeout, helper_timeout
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
@@ -23,11 +23,11 @@ from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
 from coordq.engine.reconnect import raise_unreachable
 from coordq.engine.redis_errors import (
+    CONNECTION_ERRORS,
     REPLACED,
     CannotBlock,
     ConnectionLost,
     closed,
-    connection_errors,
     translate,
 )
 from coordq.engine.redis_url import RedisURL, parse
@@ -184,13 +184,12 @@ class AsyncEngine(AsyncAbstractEngine):
             with helper_timeout(deadline):
                 endpoint = await self._locate(self._locator, shard, deadline)
                 options = await self._options(endpoint)
-        except connection_errors() as error:
+        except CONNECTION_ERRORS as error:
             raise translate(error, "connect", self.address) from error
-        kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
             with AnswerTimeout(deadline.limit_attempt(self.reply_timeout_s), deadline):
-                return await kind(endpoint, options).open(greeting)
-        except connection_errors() as error:
+                return await AsyncSocketConnection(endpoint, options).open(greeting)
+        except CONNECTION_ERRORS as error:
             raise await self._explain(error, endpoint, deadline) from error
 
     async def _locate(self, locator: ServerLocator, shard: int, deadline: Deadline) -> Endpoint:
@@ -321,7 +320,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
         return connection.request(requests)
 
     def _request_errors(self) -> tuple[type[Exception], ...]:
-        return connection_errors()
+        return CONNECTION_ERRORS
 
     async def _keep(self, connection: PipelinedConnection) -> None:
         if not self._is_sharing:
@@ -376,7 +375,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
             wait_s = self._deadline.limit(self._engine.reply_timeout_s)
             replies = await self._exchange(connection, requests, wait_s)
             await self._engine.check_not_replaced(connection, self._deadline)
-        except connection_errors() as error:
+        except CONNECTION_ERRORS as error:
             await self._discard(connection, error)
             return None
         except BaseException as error:

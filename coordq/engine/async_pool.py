@@ -57,8 +57,8 @@ class PipelinedConnection(AsyncServerConnection, Protocol):
     def is_stuck(self) -> bool:
         """Whether the connection appears to hang.
 
-        This is True if a caller has stopped waiting for its reply, and the server has sent nothing
-        for `STUCK_AFTER_S`.
+        This is True if a caller has stopped waiting for its reply, and no reply has arrived for
+        `STUCK_AFTER_S`.
         """
 
     async def request(self, requests: list[bytes]) -> list[Any]:

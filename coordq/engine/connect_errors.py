@@ -13,13 +13,15 @@ The original error does not show the cause in these cases:
 from __future__ import annotations
 
 import socket
+import ssl
 from contextlib import closing, suppress
 from typing import Final
 
 from coordq.engine import schema
 from coordq.engine.deadline import Deadline
-from coordq.engine.redis_errors import TooManyClients, connection_errors, translate
+from coordq.engine.redis_errors import CONNECTION_ERRORS, TooManyClients, translate
 from coordq.engine.redis_url import RedisURL, wrong_url
+from coordq.engine.sync_connection import RedisPyConnection, TLSConnection
 from coordq.engine.wire import Endpoint, connection_options, pack
 from coordq.errors import InvalidInput
 
@@ -94,14 +96,12 @@ def _check_mode(endpoint: Endpoint, address: RedisURL, *, with_login: bool) -> N
     The check reads INFO on a new connection, without selecting a database. It logs in only if
     `with_login` is true.
     """
-    from coordq.engine.sync_connection import RedisPyConnection
-
     options = {**endpoint.options, "db": 0}
     if not with_login:
         options |= {"password": None, "credential_provider": None}
     endpoint = Endpoint(endpoint.kind, options)
     options = connection_options(endpoint, name="coordq", reply_timeout_s=TIMEOUT_S)
-    with suppress(*connection_errors()), closing(RedisPyConnection(endpoint, options)) as probe:
+    with suppress(*CONNECTION_ERRORS), closing(RedisPyConnection(endpoint, options)) as probe:
         probe.send(pack(("INFO",)))
         info = schema.read_info(probe.receive())
         schema.check_mode(info, address)
@@ -119,8 +119,6 @@ def _why_tls_was_closed(endpoint: Endpoint, error: Exception) -> Exception:
 
     Returns `error` if the probe finds no reason.
     """
-    from coordq.engine.sync_connection import TLSConnection
-
     timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
     try:
         # Use the private `_connect`, because `connect` sends commands and this probe must only
@@ -130,7 +128,7 @@ def _why_tls_was_closed(endpoint: Endpoint, error: Exception) -> Exception:
     # The server kept the connection open, or is down. Neither explains the original error.
     except (TimeoutError, ConnectionRefusedError):
         return error
-    except connection_errors() as alert:
+    except CONNECTION_ERRORS as alert:
         if "ALERT" in str(alert):
             return alert
     # There was no TLS alert, so assume that the server is at `maxclients`. Such a server closes
@@ -149,8 +147,6 @@ def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) 
 
 def _has_tls(endpoint: Endpoint) -> bool:
     """Returns whether the server presents a certificate; it need not be one that we trust."""
-    import ssl
-
     try:
         with _connect(endpoint) as connection:
             host = endpoint.options.get("host", "localhost")

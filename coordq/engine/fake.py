@@ -6,8 +6,8 @@ from functools import cache
 from typing import Any, Final
 
 import hiredis
+import redis
 
-from coordq.engine.redis_errors import reply_errors
 from coordq.errors import InvalidInput
 
 _INFO_REPLY: Final = b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
@@ -90,7 +90,7 @@ class AsyncFakeServerConnection:
             return _INFO_REPLY
         try:
             return await self._client.execute_command(name.decode(), *args)
-        except reply_errors() as error:
+        except redis.ResponseError as error:
             return error
 
     async def close(self) -> None:

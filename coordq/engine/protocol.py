@@ -104,7 +104,7 @@ class AsyncAbstractEngine(EngineBase, ABC):
     async def check_not_replaced(
         self, connection: AsyncServerConnection, deadline: Deadline
     ) -> None:
-        """Raises one of the `connection_errors` if the connection's server is no longer master."""
+        """Raises one of the `CONNECTION_ERRORS` if the connection's server is no longer master."""
 
     @abstractmethod
     async def close(self) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeGuard
+
+from redis import exceptions
 
 from coordq.engine import dry_run
 from coordq.engine.acl import access_denied
@@ -41,11 +42,15 @@ LOGIN_REFUSED: Final = (
     "Client sent AUTH",
     "DENIED",
 )
+CONNECTION_ERRORS: Final = (exceptions.RedisError, OSError)
+"""The errors that can be raised while locating or talking to Redis. `translate` accepts them."""
+_LOST: Final = (
+    OSError,
+    exceptions.ConnectionError,
+    exceptions.TimeoutError,
+    exceptions.InvalidResponse,
+)
 _BAD_CERTIFICATE: Final = re.compile(r"\[SSL: \w*(CERTIFICATE|UNKNOWN_CA)")
-
-
-class ReplyError(Exception):
-    """An error reply from the server, with its full message. Internal to the engine."""
 
 
 class ConnectionLost(Exception):
@@ -73,29 +78,8 @@ class NoScriptError(Exception):
     """Internal: the server does not have the script."""
 
 
-def reply_errors() -> tuple[type[Exception], ...]:
-    """Returns the errors after which a connection can still be used."""
-    return (ReplyError, *_if_imported("ResponseError"))
-
-
-def connection_errors() -> tuple[type[Exception], ...]:
-    """Returns the exception classes that can be raised while locating or talking to Redis.
-
-    `translate` accepts all of these exceptions.
-    """
-    return (ReplyError, OSError, *_if_imported("RedisError"))
-
-
-def _if_imported(name: str) -> tuple[type[Exception], ...]:
-    """Returns a tuple with the named redis-py exception, or () if redis-py is not imported."""
-    error_class = getattr(sys.modules.get("redis.exceptions"), name, None)
-    return () if error_class is None else (error_class,)
-
-
 def _text_with_code(error: Exception) -> str:
     """Returns the message with its error code, which redis-py removes for some classes."""
-    from redis import exceptions
-
     text = str(error)
     by_class = {
         exceptions.NoScriptError: "NOSCRIPT ",
@@ -115,7 +99,7 @@ def _text_with_code(error: Exception) -> str:
 
 
 def translate(error: Exception, script: str, address: RedisURL | None = None) -> Exception:
-    """Returns the error to raise in place of one of the `connection_errors`.
+    """Returns the error to raise in place of one of the `CONNECTION_ERRORS`.
 
     Args:
         script: The name of the script or command that failed.
@@ -142,7 +126,8 @@ def ignore_refused_command() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        known = translate(error, "a command") if isinstance(error, reply_errors()) else error
+        is_reply = isinstance(error, exceptions.ResponseError)
+        known = translate(error, "a command") if is_reply else error
         if not isinstance(known, CoordqError):
             raise
         is_unknown_refusal = known.code == "script-error"
@@ -161,28 +146,14 @@ def _translate(error: Exception, script: str, namespace: str) -> Exception:
     text = str(error).removeprefix("ERR ")
     if text.startswith("max number of clients"):
         return TooManyClients(text)
-    if isinstance(error, OSError):
-        return ConnectionLost(str(error) or type(error).__name__)
-    if not isinstance(error, ReplyError):
-        return _translate_redis_py(error, script, namespace)
-    if text.startswith(LOGIN_REFUSED):
-        return _login_refused(text)
-    return _translate_reply(text, script, namespace)
-
-
-def _translate_redis_py(error: Exception, script: str, namespace: str) -> Exception:
-    from redis import exceptions
-
     denied = exceptions.AuthenticationError | exceptions.AuthorizationError
-    if isinstance(error, denied) or str(error).startswith(LOGIN_REFUSED):
-        return _login_refused(str(error))
+    if isinstance(error, denied) or text.startswith(LOGIN_REFUSED):
+        return _login_refused(text)
     if isinstance(error, exceptions.NoPermissionError):
-        return access_denied(str(error), script, namespace)
-    if isinstance(error, exceptions.BusyLoadingError):
-        return ConnectionLost(str(error), moved=False)
-    lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.InvalidResponse
-    if isinstance(error, lost):
-        return ConnectionLost(str(error) or type(error).__name__)
+        return access_denied(text, script, namespace)
+    if isinstance(error, _LOST):
+        is_loading = isinstance(error, exceptions.BusyLoadingError)
+        return ConnectionLost(text or type(error).__name__, moved=not is_loading)
     return _translate_reply(_text_with_code(error), script, namespace)
 
 

@@ -11,8 +11,8 @@
 coordq's own query parameters are `ns` (namespace), `shards`, `durability`, OBJECT_OPTIONS and
 SENTINEL_OPTIONS. redis-py gets the others.
 
-redis-py is imported only for URLs that need it, and always as a whole package. Importing a
-submodule first fails if another thread is importing the package at the same time.
+redis-py is imported inside functions, so that defining an agent does not load it. It is imported as
+a whole package, since importing a submodule first fails if another thread is importing the package.
 """
 
 from __future__ import annotations
@@ -341,22 +341,12 @@ def _shards(text: str) -> int:
 
 def server_options(url: str) -> tuple[str, dict[str, Any]]:
     """Returns the kind of connection (tcp, ssl or unix) and its options, for a single server."""
-    parts = urlsplit(url)
-    kind = {"unix": "unix", "rediss": "ssl"}.get(parts.scheme, "tcp")
-    if parts.query:
-        import redis
+    import redis
 
-        parsed: dict[str, Any] = dict(redis.connection.parse_url(url))
-        for name in ("connection_class", *OBJECT_OPTIONS):
-            parsed.pop(name, None)
-        return kind, parsed
-    texts = {"username": parts.username, "password": parts.password}
-    texts |= {"path": parts.path} if kind == "unix" else {"host": parts.hostname}
-    options: dict[str, Any] = {name: unquote(text) for name, text in texts.items() if text}
-    if kind != "unix" and parts.port is not None:
-        options["port"] = parts.port
-    if kind != "unix" and parts.path.strip("/"):
-        options["db"] = int(parts.path.strip("/"))
+    kind = {"unix": "unix", "rediss": "ssl"}.get(urlsplit(url).scheme, "tcp")
+    options: dict[str, Any] = dict(redis.connection.parse_url(url))
+    for name in ("connection_class", *OBJECT_OPTIONS):
+        options.pop(name, None)
     return kind, options
 
 
@@ -368,7 +358,7 @@ def _single_server_options(url: str, server_url: str, path: str) -> dict[str, An
         server_url: The URL without `ns` and `shards`.
         path: The part of the URL that names the database, such as "/3".
     """
-    if path.strip("/") and not path.strip("/").isdigit():
+    if path.strip("/") and not path.strip("/").isdecimal():
         raise _invalid(url, f"{path!r} is not the number of a database")
     kind, options = server_options(server_url)
     # Reject a URL such as `redis://:$PASSWORD@$HOST` in which HOST was unset. A bare `redis://` is

@@ -2,8 +2,7 @@
 
 A shard is one hash slot, so even on a Cluster each shard lives on a single node.
 The address is cached until a connection breaks or a node says MOVED. All of this is blocking code:
-the async engine calls it in a thread, and only when a server may have been replaced. redis-py is
-imported only for sentinels and clusters.
+the async engine calls it in a thread, and only when a server may have been replaced.
 """
 
 from __future__ import annotations
@@ -12,24 +11,24 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
+
+import redis
+from redis.crc import key_slot
 
 from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLock
 from coordq.engine import connect_errors, keys, schema
 from coordq.engine.deadline import NO_DEADLINE, WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import (
+    CONNECTION_ERRORS,
     ConnectionLost,
-    connection_errors,
-    reply_errors,
     translate,
 )
 from coordq.engine.redis_url import RedisURL, server_options
+from coordq.engine.sync_connection import RedisPyConnection
 from coordq.engine.wire import CONNECT_TIMEOUT_S, Endpoint, connection_options, limit_timeouts, pack
 from coordq.errors import CoordqError, RedisAccessDenied
-
-if TYPE_CHECKING:
-    from coordq.engine.sync_connection import RedisPyConnection
 
 _Node = tuple[str, int]
 """The host and port of a server."""
@@ -106,27 +105,25 @@ class _NodeClient:
         is_same_process = self._pid == os.getpid()  # a fork must not use its parent's connection
         if kept is not None and is_same_process and kept.endpoint == endpoint:
             # If the cached connection has broken, reconnect below.
-            with suppress(*connection_errors()):
+            with suppress(*CONNECTION_ERRORS):
                 return self._exchange(command, deadline)
         self.close()
         self._connection = self._connect(endpoint, deadline)
         self._pid = os.getpid()
         try:
             return self._exchange(command, deadline)
-        except connection_errors() as error:
-            if isinstance(error, reply_errors()):
-                with suppress(*connection_errors()):
+        except CONNECTION_ERRORS as error:
+            if isinstance(error, redis.ResponseError):
+                with suppress(*CONNECTION_ERRORS):
                     info = self._exchange(("INFO",), deadline)
                     schema.check_mode(schema.read_info(info), self._address)
             raise translate(error, " ".join(command[:2])) from error
 
     def _connect(self, endpoint: Endpoint, deadline: Deadline) -> RedisPyConnection:
-        from coordq.engine.sync_connection import RedisPyConnection
-
         options = connection_options(endpoint, name="coordq", reply_timeout_s=CONNECT_TIMEOUT_S)
         try:
             return RedisPyConnection(endpoint, limit_timeouts(options, _node_timeout_s(deadline)))
-        except connection_errors() as error:
+        except CONNECTION_ERRORS as error:
             raise connect_errors.explain(error, endpoint, self._address, deadline) from error
 
     def _exchange(self, command: tuple[str, ...], deadline: Deadline) -> Any:
@@ -136,7 +133,7 @@ class _NodeClient:
             self._connection.send(pack(command))
             return self._connection.receive()
         except BaseException as error:
-            if not isinstance(error, reply_errors()):
+            if not isinstance(error, redis.ResponseError):
                 self.close()
             raise
 
@@ -339,8 +336,6 @@ class ClusterLocator:
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
     ) -> Endpoint:
         """Returns the primary of the shard's hash slot."""
-        from redis.crc import key_slot
-
         hash_slot = key_slot(keys.root(self._address.namespace, shard).encode())
         with _holding(self._lock, deadline):
             if refresh or not self._hash_slots:

@@ -17,7 +17,7 @@ import redis
 from coordq.base.clock import now_ms
 from coordq.engine import tls
 from coordq.engine.redis_errors import ignore_refused_command
-from coordq.engine.wire import Endpoint, Greeting, pack
+from coordq.engine.wire import Endpoint, Greeting, disable_client_info, pack
 
 TIMEOUT_PRECISION_S: Final = 0.01
 """The smallest change of a socket timeout that is worth a system call."""
@@ -79,8 +79,7 @@ class RedisPyConnection:
         # Send CLIENT SETNAME ourselves below, instead of passing `client_name`. redis-py would fail
         # to connect to a server that has disabled the CLIENT command.
         self._connection = CONNECTION_CLASSES[endpoint.kind](**options | {"client_name": None})
-        # Stop redis-py from sending CLIENT SETINFO, which no ACL rule in Redis 7.0 can allow.
-        vars(self._connection).update(driver_info=None, lib_name=None, lib_version=None)
+        disable_client_info(self._connection)
         self._connection.connect()
         self._socket: socket.socket = self._connection._sock  # noqa: SLF001 - there is no public way
         greeting = greeting or Greeting()

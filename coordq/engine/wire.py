@@ -2,7 +2,7 @@
 
 redis-py's command handling accounts for a third of the time of a call to a local Redis. Nearly
 every request is an EVALSHA, so coordq encodes requests itself (with hiredis, in C) and uses
-redis-py only for TLS, sentinels, clusters and blocking sockets. See also `async_socket.py`.
+only the connections of redis-py, which connect, log in and parse replies.
 """
 
 from __future__ import annotations
@@ -154,6 +154,16 @@ def connection_options(endpoint: Endpoint, *, name: str, reply_timeout_s: float)
         "client_name": name,
         **endpoint.options,
     }
+
+
+def disable_client_info(connection: Any) -> None:
+    """Stops a redis-py connection from sending CLIENT SETINFO, which Redis 7.0's ACLs never allow.
+
+    No argument of the constructor does this in all versions of redis-py.
+    """
+    connection.driver_info = None
+    connection.lib_name = None
+    connection.lib_version = None
 
 
 def limit_timeouts(options: dict[str, Any], longest_s: float) -> dict[str, Any]:

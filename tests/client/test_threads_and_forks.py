@@ -113,9 +113,10 @@ FORK_DURING_FIRST_CLIENT = """
 import os, signal, sys, threading
 from coordq import connect
 from coordq.engine.redis_url import parse
-from coordq.work.worker.child.backend.context_clients import ContextClients
 
-clients = sys.argv[2] == "ctx.client" and ContextClients(parse(sys.argv[1]), 1)
+if sys.argv[2] == "ctx.client":
+    from coordq.work.worker.child.backend.context_clients import ContextClients
+    clients = ContextClients(parse(sys.argv[1]), 1)
 make = {"connect": lambda: connect(sys.argv[1]), "ctx.client": lambda: clients.get(False)}
 importing, forking = threading.Event(), threading.Event()
 
@@ -140,10 +141,14 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 
 @pytest.mark.parametrize(
     ("how", "module"),
-    [("connect", "redis.asyncio"), ("connect", "stringprep"), ("ctx.client", "redis.asyncio")],
+    [
+        ("connect", "redis.asyncio"),
+        ("connect", "stringprep"),
+        ("ctx.client", "coordq.engine.sync_engine"),
+    ],
 )
 def test_a_fork_beside_the_first_sync_client_does_not_hang(url: str, how: str, module: str) -> None:
-    """A worker imports redis-py when a handler first needs it, and another one may fork then."""
+    """A worker imports it when a handler first needs it, and another handler may fork then."""
     command = [sys.executable, "-c", FORK_DURING_FIRST_CLIENT, url, how, module]
 
     subprocess.run(command, timeout=120, check=True)

@@ -14,7 +14,7 @@ import redis
 import coordq
 from coordq import Client, ConsumerGroup, connect, connect_async
 from coordq.engine import acl, scripts
-from coordq.engine.redis_errors import ReplyError, translate
+from coordq.engine.redis_errors import translate
 from coordq.engine.redis_url import parse
 from coordq.errors import RedisAccessDenied, RedisUnreachable
 from coordq.work.process.redis_outages import OutageLog
@@ -279,8 +279,9 @@ def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
     """These are their real replies, which have only the number of the line."""
     lines = scripts.load("engine/hello").source.split("\n")
     number = next(at for at, line in enumerate(lines, 1) if "HSETNX" in line)
+    refusal = redis.ResponseError(reply.format(number).removeprefix("ERR "))
 
-    error = translate(ReplyError(reply.format(number)), "engine/hello", parse("redis://h?ns=shop"))
+    error = translate(refusal, "engine/hello", parse("redis://h?ns=shop"))
 
     assert isinstance(error, RedisAccessDenied)
     assert re.search(r"lacks \+hsetnx .*`coordq acl writer --namespace shop`", str(error))

@@ -316,5 +316,5 @@ async def test_work_that_a_closing_client_cancels_does_not_cancel_its_caller() -
 
 async def test_a_missing_socket_is_named() -> None:
     """And not a host and port that nobody gave."""
-    with pytest.raises(RedisUnreachable, match=r"connecting to /.*no\.sock"):
+    with pytest.raises(RedisUnreachable, match=r"connecting to .*/no\.sock"):
         await open_async_engine("unix:///nowhere/no.sock", redis_timeout_s=0)

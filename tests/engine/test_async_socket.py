@@ -1,59 +1,187 @@
-"""The async engine's own connection behaves as that of redis-py does."""
+"""Callers share one of redis-py's connections, and each gets its own replies or an error."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import Any
 
 import pytest
-from redis.connection import parse_url
+import redis
+from redis._parsers import _AsyncRESP2Parser
 
 from coordq.engine.async_engine import open_async_engine
-from coordq.engine.async_socket import AsyncRedisPyConnection, AsyncSocketConnection
-from coordq.engine.redis_url import server_options
-from coordq.errors import RedisAccessDenied
+from coordq.engine.async_socket import AsyncSocketConnection
+from coordq.engine.wire import Endpoint, Greeting, connection_options, pack
+from coordq.errors import RedisAccessDenied, RedisUnreachable
 from tests.servers import Server
+from tests.waiting import wait_until_async
 
 pytestmark = pytest.mark.integration
 
-
-@pytest.mark.parametrize(
-    "url",
-    [
-        "redis://",
-        "redis://Example.org:7000/3",
-        "redis://:p%40ss@[::1]:7000/",
-        "rediss://an%20user:secret@example.org",
-        "unix://user:secret@/run/a%20redis.sock",
-    ],
-)
-def test_a_url_means_the_same_as_to_redis_py(url: str) -> None:
-    """Users give one URL to coordq and to other libraries."""
-    expected = dict(parse_url(url))
-    expected.pop("connection_class", None)
-
-    assert server_options(url)[1] == expected
+PING = pack(("PING",))
+Pair = tuple[AsyncSocketConnection, asyncio.StreamWriter]
 
 
-@pytest.mark.parametrize(
-    ("query", "kind"),
-    [("", AsyncSocketConnection), ("?socket_connect_timeout=30", AsyncRedisPyConnection)],
-)
-async def test_both_kinds_log_in_and_carry_large_values(
-    new_server: Callable[..., Server], query: str, kind: type
+@asynccontextmanager
+async def connected(**options: Any) -> AsyncIterator[Pair]:
+    """Yields a connection, and the server's end of it, to which the test writes the replies."""
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readexactly(len(pack(("CLIENT", "SETNAME", "test"))))
+        writer.write(b"+OK\r\n")
+        accepted.put_nowait(writer)
+
+    async with await asyncio.start_server(accept, "127.0.0.1", 0) as listener:
+        host, port = listener.sockets[0].getsockname()
+        endpoint = Endpoint("tcp", {"host": host, "port": port, **options})
+        options = connection_options(endpoint, name="test", reply_timeout_s=60)
+        connection = await AsyncSocketConnection(endpoint, options).open(Greeting())
+        server = await accepted.get()
+        try:
+            yield connection, server
+        finally:
+            await connection.close()
+            server.transport.abort()
+
+
+async def send(connection: AsyncSocketConnection, *requests: bytes) -> asyncio.Task[list[Any]]:
+    """Sends requests, and returns the asyncio task that waits for their replies."""
+    caller = asyncio.create_task(connection.request(list(requests)))
+    await asyncio.sleep(0)
+    return caller
+
+
+async def test_a_connection_logs_in_and_carries_large_values(
+    new_server: Callable[..., Server],
 ) -> None:
-    """An option in the URL chooses the kind of connection, and must change nothing else."""
+    """It uses RESP2 and sends no CLIENT SETINFO, whatever the defaults of redis-py are."""
     server = new_server()
     async with await open_async_engine(server.url) as admin:
         await admin.execute(0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
-    where, value = f"127.0.0.1:{server.port}/2{query}", b"x" * 5_000_000
+    where = f"127.0.0.1:{server.port}/2"
+    value = b"x" * 5_000_000
 
     async with await open_async_engine(f"redis://app:secret@{where}", name="mine") as engine:
-        connection = await engine.connect(0)
-        await connection.close()
-        assert type(connection) is kind
         assert await engine.execute(0, "ECHO", value) == value
-        info = (await engine.execute(0, "CLIENT", "INFO")).split()
-        assert {b"user=app", b"db=2", b"name=mine"} <= set(info)
+        assert await engine.execute(0, "HGETALL", "missing") == []
+        info = await engine.execute(0, "CLIENT", "INFO")
+        assert {b"user=app", b"db=2", b"name=mine"} <= set(info.split())
+        assert b"redis-py" not in info
     for login in ("app:wrong", ":unasked"):
         with pytest.raises(RedisAccessDenied, match="refused the login"):
             await open_async_engine(f"redis://{login}@{where}")
+
+
+async def test_a_wrong_password_on_a_unix_socket_is_no_outage(
+    new_server: Callable[..., Server], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """redis-py 5.0 reports it as a failure to connect."""
+    path = tmp_path_factory.mktemp("unix") / "s"
+    new_server(unixsocket=str(path))
+
+    with pytest.raises(RedisAccessDenied, match="refused the login"):
+        await open_async_engine(f"unix://app:wrong@{path}")
+
+
+async def test_a_refused_connection_is_described_in_words() -> None:
+    """redis-py gives only the number of the error."""
+    with pytest.raises(RedisUnreachable, match=r"127\.0\.0\.1:1: Connection refused"):
+        await open_async_engine("redis://127.0.0.1:1", redis_timeout_s=0)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"parser_class": _AsyncRESP2Parser}], ids=["hiredis", "python"]
+)
+async def test_cancelling_all_tasks_in_the_middle_of_a_reply_mixes_nothing_up(
+    options: dict[str, Any],
+) -> None:
+    """`asyncio.run` does that at its end, and the tasks may then clean up in Redis."""
+    others = asyncio.all_tasks()
+    async with connected(**options) as (connection, server):
+        await send(connection, PING, PING)
+        server.write(b"+one\r\n*2\r\n$3\r\ntwo\r\n$5\r\nth")
+        await asyncio.sleep(0.05)
+        for task in asyncio.all_tasks() - others:
+            task.cancel()
+
+        later = await send(connection, PING)
+        server.write(b"ree\r\n+mine\r\n")
+
+        assert await later == [b"mine"]
+
+
+async def test_a_caller_that_is_cancelled_while_sending_harms_no_other() -> None:
+    """redis-py's own way of sending would close the connection."""
+    async with connected() as (connection, server):
+        first = await send(connection, pack(("ECHO", b"x" * 20_000_000)))
+        second = await send(connection, PING)
+        first.cancel()
+        server.write(b"+first\r\n+second\r\n")
+
+        assert await second == [b"second"]
+
+
+@pytest.mark.parametrize(
+    ("reply", "error"),
+    [
+        (b"-LOADING Redis is loading\r\n", redis.BusyLoadingError),
+        (b"-NOAUTH Authentication required.\r\n", redis.AuthenticationError),
+        (b"HTTP/1.1 400\r\n", redis.InvalidResponse),
+    ],
+)
+async def test_only_the_oldest_caller_gets_the_error_that_ends_a_connection(
+    reply: bytes, error: type[Exception]
+) -> None:
+    """The requests of the others may have run, so they must count as lost and not as refused."""
+    async with connected() as (connection, server):
+        first = await send(connection, PING)
+        second = await send(connection, PING)
+        server.write(reply + b"+PONG\r\n")
+
+        with pytest.raises(error):
+            await first
+        with pytest.raises(ConnectionResetError):
+            await second
+        with pytest.raises(ConnectionResetError):
+            await connection.request([PING])
+
+
+async def test_the_reader_belongs_to_no_caller_and_ends_with_the_last_reply(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A worker watches the asyncio tasks that are started in the context of a handler."""
+    handler: ContextVar[str] = ContextVar("handler", default="")
+    loop = asyncio.get_running_loop()
+    create_task = loop.create_task
+    started_by = []
+
+    def create_and_note(*args: Any, **kwargs: Any) -> Any:
+        started_by.append(handler.get())
+        return create_task(*args, **kwargs)
+
+    others = asyncio.all_tasks()
+    async with connected() as (connection, server):
+        handler.set("mine")
+        loop.call_soon(server.write, b"+PONG\r\n")
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "create_task", create_and_note)
+            await connection.request([PING])
+
+        assert started_by == [""]
+        assert asyncio.all_tasks() == others
+
+
+async def test_closing_does_not_wait_for_a_server_that_has_stopped_reading() -> None:
+    """The unsent request must not keep the socket open, nor reach the server much later."""
+    async with connected() as (connection, _):
+        socket = connection._transport.get_extra_info("socket")
+        caller = await send(connection, pack(("ECHO", b"x" * 20_000_000)))
+        caller.cancel()
+
+        await connection.close()
+
+        await wait_until_async(lambda: socket.fileno() == -1, what="the socket to close")

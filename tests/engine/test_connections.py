@@ -49,12 +49,9 @@ def heartbeat() -> Call[list[object]]:
     return Call("tasks/heartbeat", 0, ("worker", 1000, "{}", "1"), list)
 
 
-@pytest.mark.parametrize("query", ["", "?socket_connect_timeout=30"])
-async def test_cancels_and_errors_do_not_mix_up_replies(
-    redis_url: str, namespace: str, query: str
-) -> None:
+async def test_cancels_and_errors_do_not_mix_up_replies(redis_url: str, namespace: str) -> None:
     """All these requests are on one connection at the same time."""
-    async with await open_async_engine(redis_url + query, namespace=namespace) as engine:
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
         texts = [b"%d" % number * 20_000 for number in range(30)]
         calls = [
             asyncio.create_task(engine.execute(0, command, text))

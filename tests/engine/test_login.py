@@ -82,12 +82,10 @@ def test_a_client_goes_on_with_the_next_password(server: Server) -> None:
         assert (users(server), provider.answers) == ({b"app"}, ["two"])
 
 
-@pytest.mark.parametrize("query", ["", "?socket_connect_timeout=30"])
-async def test_an_async_client_goes_on_with_the_next_password(server: Server, query: str) -> None:
-    """With its own sockets, and with those of redis-py."""
+async def test_an_async_client_goes_on_with_the_next_password(server: Server) -> None:
+    """It asks the provider for each new connection, as the sync client does."""
     provider = Provider("one", "one", OSError("no token"), "two")
-    url = server.url + query
-    async with connect_async(url, credential_provider=provider, redis_timeout=60) as client:
+    async with connect_async(server.url, credential_provider=provider, redis_timeout=60) as client:
         rotate(server, "two")
         await client.tasks.enqueue("mail")
 

@@ -27,7 +27,6 @@ UNUSED_BY_WORKERS: Final = (
     "multiprocessing",
     "numpy",
     "pydantic",
-    "redis",
     "rich",
     "tenacity",
     "yaml",
@@ -91,6 +90,13 @@ def test_a_plain_worker_imports_no_unused_feature(
     assert "coordq.work.worker.worker" in parent
     assert not within(parent, UNUSED_BY_WORKERS + UNUSED_BY_PARENT)
     assert not within(task.result(timeout=60), UNUSED_BY_WORKERS + UNUSED_BY_CHILD)
+
+
+def test_defining_an_agent_does_not_import_redis_py(tmp_path: Path) -> None:
+    """Importing it takes longer than the rest of a module of tasks."""
+    modules = python(tmp_path, "-c", PLAIN_AGENT + "print(*sys.modules)").split()
+
+    assert not within(modules, ("redis",))
 
 
 @pytest.mark.parametrize("name", features.FEATURES)

@@ -101,7 +101,7 @@ class AbstractEngine(EngineBase, ABC):
 
     @abstractmethod
     def check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
-        """Raises one of the `connection_errors` if the connection's server is no longer master."""
+        """Raises one of the `CONNECTION_ERRORS` if the connection's server is no longer master."""
 
     @abstractmethod
     def close(self) -> None:

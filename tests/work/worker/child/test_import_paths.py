@@ -69,7 +69,7 @@ def test_file_has_the_name_by_which_its_application_imports_it(
 
 @pytest.mark.integration
 def test_a_file_of_the_application_hides_no_library_of_the_worker(project: Path) -> None:
-    """A worker imports redis-py only when a handler asks for `ctx.client`."""
+    """Some libraries are imported only after the application has been loaded."""
     (project / "redis.py").write_text("URL = 'redis://cache'")
     command = [sys.executable, "-P", "-c", LOAD + "import coordq; coordq.Client", "tasks.py"]
 
