@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar
+from functools import cache
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from coordq.base.wording import warn_once
 from coordq.errors import UnrecognizedData
@@ -24,7 +25,9 @@ READ_ERRORS: Final = (
 NUMBER_MAX: Final = 2**63
 TIME_MAX_MS: Final = 2**47
 """The largest accepted timestamp. It is in the year 6429, so `datetime` can represent it."""
+_COUNT_MAX: Final = 2**53 - 1
 
+_field_types: Final = cache(get_type_hints)
 _log = logging.getLogger("coordq")
 
 
@@ -107,11 +110,51 @@ def check_shape(value: Any, shape: Any) -> Any:
     return value
 
 
-def valid_fields(fields: dict[str, Any], shapes: dict[str, Any]) -> dict[str, Any]:
-    """Drops fields that do not match their shape.
+def read_fields(kind: type, stored: Any) -> dict[str, Any]:
+    """Returns the arguments for a dataclass: the fields of a JSON object that fit their types.
 
-    Keeps unknown fields for forward compatibility.
+    See `read_as` for the types. Raises ValueError if `stored` is not an object.
     """
-    return {
-        name: value for name, value in fields.items() if has_shape(value, shapes.get(name, object))
-    }
+    check_shape(stored, dict)
+    types = _field_types(kind)
+    return _read_valid((name, types[name], stored[name]) for name in types if name in stored)
+
+
+def read_as(kind: Any, value: Any) -> Any:
+    """Converts parsed JSON to a type. Raises one of READ_ERRORS if the value does not fit.
+
+    The type is `str`, `int` (not negative), a dataclass, or a list, dict or optional of these. An
+    invalid field of a dataclass gets its default, and a list or dict leaves out invalid items.
+    A list of numbers is valid only as a whole.
+    """
+    if kind is str:
+        return check_shape(value, str)
+    if kind is int:
+        return read_int(check_shape(value, int), 0, _COUNT_MAX)
+    if isinstance(kind, type):
+        return kind(**read_fields(kind, value))
+    if get_origin(kind) is dict:
+        _key_type, item_type = get_args(kind)
+        return _read_valid((key, item_type, item) for key, item in value.items())
+    if get_origin(kind) is list:
+        return _read_list(get_args(kind)[0], check_shape(value, list))
+    required_type, _none = get_args(kind)
+    return read_as(required_type, value)
+
+
+def _read_list(kind: Any, items: list[Any]) -> list[Any]:
+    if kind is int:  # Leaving out a number would shift the buckets of a histogram.
+        return [read_as(kind, item) for item in items]
+    by_position = _read_valid((position, kind, item) for position, item in enumerate(items))
+    return list(by_position.values())
+
+
+def _read_valid(entries: Iterable[tuple[T, Any, Any]]) -> dict[T, Any]:
+    """Converts (key, type, value) entries to a dict, leaving out the invalid ones."""
+    valid = {}
+    for key, kind, value in entries:
+        try:
+            valid[key] = read_as(kind, value)
+        except READ_ERRORS:
+            continue
+    return valid

@@ -29,7 +29,7 @@ from coordq.interfaces.text_format import format_size, json_text
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from coordq.work.tasks.calls.task_data import append_output
-from coordq.work.tasks.queues.calls import read_worker
+from coordq.work.tasks.queues.worker_info import read_worker
 from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, report_output, succeed
@@ -243,9 +243,7 @@ def test_worker_info_of_other_versions() -> None:
     """The table works without any known field."""
     for info in ({}, {"queues": "x", "agents": 3, "running": None}, {"agents": ["a", {"x": 1}]}):
         assert (
-            table(
-                worker_columns({}), [read_worker("w", b"0", json.dumps(info).encode(), 1)]
-            ).row_count
+            table(worker_columns({}), [read_worker("w", 1, json.dumps(info).encode())]).row_count
             == 1
         )
 

@@ -5,6 +5,7 @@ A test that looks for a fragment does not notice a part that should be absent.
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -25,7 +26,8 @@ from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.history.model import AttemptFailure
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.progress import read_progress
-from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
+from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.tasks.queues.worker_info import read_worker
 from coordq.work.tasks.resume.model import ResumePreview
 from tests.interfaces.view_helpers import changed, row
 from tests.work.tasks.plain_records import QUEUE, SUMMARY, TASK, task_with
@@ -178,14 +180,19 @@ def test_a_queue_shows_the_settings_that_it_has(
     [
         ({}, [Cell("running", "green"), 0, "-", "-"]),
         (
-            {"state": "draining", "slots": 5, "zone": "east", "agents": ["a", {"name": "b"}]},
+            {
+                "state": "draining",
+                "slots": 5,
+                "zone": "east",
+                "agents": [{"name": "a"}, {"name": "b"}],
+            },
             [Cell("draining", "yellow"), 5, "east", "a,b"],
         ),
     ],
 )
 def test_the_row_of_a_worker_has_no_empty_cell(info: Facts, cells: list[object]) -> None:
     """One that is starting has reported little."""
-    shown = row(tasks.worker_columns({}), WorkerView("w", 0, info))
+    shown = row(tasks.worker_columns({}), read_worker("w", 0, json.dumps(info).encode()))
     assert [shown[title] for title in ("State", "Slots", "Zone", "Agents")] == cells
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
-from coordq.base.json_fields import JSONFields, parse_object
+from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_choice, check_is_text, check_name
 from coordq.base.number_validation import is_number
 from coordq.base.process_local import ProcessLock
@@ -29,6 +29,7 @@ from coordq.errors import AgentNotFound, InvalidOption, UnrecognizedData
 from coordq.fleet.agents.calls import AgentRecord, ExternalAgent, RegistryDelta, StandIn
 from coordq.fleet.agents.model import AgentProfile, Persona, read_profile
 from coordq.work.tasks.calls.agent_totals import NO_RUNS, AgentTotals, most_runs
+from coordq.work.tasks.queues.worker_info import AgentCounts, AgentInfo, read_worker_info
 from coordq.work.worker import agent_stats
 
 MAX_AGE_S: Final = 2.0
@@ -174,7 +175,7 @@ class _Snapshot:
         live = self.live.get(name)
         if registered is None:
             assert live is not None, "only names from `registered` and `live` are requested"
-            profile = unregistered_profile(live.profile_info)
+            profile = unregistered_profile(live.agent)
             words = _all_words(name, profile)
         else:
             profile = registered.profile
@@ -186,7 +187,9 @@ class _Snapshot:
             zones = live.zones
 
         if live is not None and live.workers:
-            agent_load = live.running / profile.max_concurrency if profile.max_concurrency else 0.0
+            agent_load = (
+                live.counts.running / profile.max_concurrency if profile.max_concurrency else 0.0
+            )
             workers_load = live.busy / live.slots if live.slots else 0.0
             load = min(1.0, max(workers_load, agent_load))
             return _Row(name, profile, words, HOSTED, load, zones)
@@ -314,11 +317,10 @@ def _matches(row: _Row, query: AgentQuery, words: frozenset[str]) -> bool:
 def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
     name = row.name
     profile = row.profile
-    live = snapshot.live.get(row.name) or AgentHosting({})
+    live = snapshot.live.get(row.name) or AgentHosting(AgentInfo(name))
     entry = snapshot.registered.get(name)
-    totals = most_runs(
-        snapshot.totals.get(name, NO_RUNS), AgentTotals(live.succeeded, live.failed, live.worked_ms)
-    )
+    live_totals = AgentTotals(live.counts.succeeded, live.counts.failed, live.counts.worked_ms)
+    totals = most_runs(snapshot.totals.get(name, NO_RUNS), live_totals)
     return AgentView(
         name=name,
         state=row.state,
@@ -333,7 +335,7 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
         stand_ins=profile.stand_ins,
         stand_in=snapshot.stand_ins.get(name),
         workers=tuple(sorted(live.workers)),
-        running=live.running,
+        running=live.counts.running,
         slots=live.slots,
         load=row.load,
         succeeded=totals.succeeded,
@@ -397,60 +399,39 @@ def _all_words(name: str, profile: AgentProfile) -> frozenset[str]:
 class AgentHosting:
     """The workers that host an agent, with their combined slots and run counts."""
 
-    profile_info: Mapping[str, Any]
+    agent: AgentInfo
     workers: list[str] = field(default_factory=list)
     zones: set[str] = field(default_factory=set)
     slots: int = 0
     busy: int = 0
-    running: int = 0
-    succeeded: int = 0
-    failed: int = 0
-    worked_ms: int = 0
+    counts: AgentCounts = field(default_factory=AgentCounts)
 
 
 def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
     """Groups the workers' heartbeat data by agent, skipping malformed entries."""
     live: dict[str, AgentHosting] = {}
-    for info in map(parse_object, infos):
-        counts = agent_stats.counts(info)
-        accepts_work = info.get("state") != "draining"
-        worker = str(info.get("worker"))
-        slots = agent_stats.whole_or_zero(info.get("slots"))
-        busy = agent_stats.whole_or_zero(info.get("running"))
-        zone = info.get("zone") or info.get("host")
-        for name, profile in agent_stats.agent_infos(info).items():
+    for info in map(read_worker_info, infos):
+        agents = {agent.name: agent for agent in agent_stats.agents(info)}
+        for name, agent in agents.items():
             hosting = live.get(name)
             if hosting is None:
-                hosting = live[name] = AgentHosting(profile)
-            amounts = counts.get(name)
-            if amounts is not None:
-                hosting.running += amounts["running"]
-                hosting.succeeded += amounts["succeeded"]
-                hosting.failed += amounts["failed"]
-                hosting.worked_ms += amounts["worked_ms"]
-            if accepts_work:
-                hosting.workers.append(worker)
-                hosting.slots += slots
-                hosting.busy += busy
-                if isinstance(zone, str):
+                hosting = live[name] = AgentHosting(agent)
+            if name in info.by_agent:
+                hosting.counts += info.by_agent[name]
+            if info.state != "draining":
+                hosting.workers.append(info.worker)
+                hosting.slots += info.slots
+                hosting.busy += info.running
+                if zone := info.zone or info.host:
                     hosting.zones.add(zone)
     return live
 
 
-def unregistered_profile(profile_info: Mapping[str, Any]) -> AgentProfile:
+def unregistered_profile(agent: AgentInfo) -> AgentProfile:
     """Builds a profile from worker heartbeat data, for an agent that is not registered yet."""
-    role = profile_info.get("role")
     return AgentProfile(
-        role=role if isinstance(role, str) else "",
-        capabilities=_texts(profile_info.get("capabilities")),
-        tasks=_texts(profile_info.get("tasks")),
+        role=agent.role, capabilities=frozenset(agent.capabilities), tasks=frozenset(agent.tasks)
     )
-
-
-def _texts(values: Any) -> frozenset[str]:
-    if not isinstance(values, list):
-        return frozenset()
-    return frozenset(value for value in values if isinstance(value, str))
 
 
 def agent_not_found(directory: Directory, name: str) -> AgentNotFound:

@@ -5,10 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self
-
-from coordq.base.untrusted_data import check_shape
-from coordq.work.tasks.calls.claim import can_serve
+from typing import NamedTuple
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,26 +34,6 @@ class Demand:
     def of_queue(self, name: str) -> Demand:
         """Returns the demand of one queue. Messages are excluded, because they have no queue."""
         return Demand({name: self.running[name]}, {name: self.startable[name]})
-
-
-class ServedAgent(NamedTuple):
-    """An agent that is defined in the workers' code, whether or not any worker is running."""
-
-    name: str
-    role: str
-    capabilities: frozenset[str]
-    tasks: frozenset[str]
-
-    @classmethod
-    def from_json(cls, facts: Any) -> Self:
-        """Parses an agent's description from a worker's status. Raises ValueError."""
-        check_shape(facts, {"name": str, "role": str, "capabilities": [str], "tasks": [str]})
-        capabilities = frozenset(facts["capabilities"])
-        return cls(facts["name"], facts["role"], capabilities, frozenset(facts["tasks"]))
-
-    def can_run(self, route: str) -> bool:
-        """Returns whether this agent can run the tasks of a route (task name and requirements)."""
-        return can_serve(route, self.tasks, self.role, self.capabilities, agent=self.name)
 
 
 class ReadyList(NamedTuple):

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import Final
 
-from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import END_NOTICE
 from coordq.engine.scan import scan_pairs
 from coordq.fleet.demand import calls
-from coordq.fleet.demand.model import Demand, ReadyList, ServedAgent
+from coordq.fleet.demand.model import Demand, ReadyList
 from coordq.fleet.demand.startable import StartableTasks
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.catalog.listener_groups import read_listener_groups
@@ -22,8 +20,9 @@ from coordq.work.tasks.options.builtin_names import (
     EXPAND,
     is_for_every_worker,
 )
-from coordq.work.tasks.queues.calls import Queue, WorkerView
+from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.queues.worker_info import AgentInfo
 
 GROUPS_PER_CALL: Final = 50
 
@@ -33,7 +32,7 @@ async def read_demand(
     queues: Sequence[Queue],
     *,
     served: Collection[str] | None,
-    agents: Sequence[ServedAgent] | None = None,
+    agents: Sequence[AgentInfo] | None = None,
 ) -> Demand:
     """Counts the running and waiting work for a set of workers.
 
@@ -87,7 +86,7 @@ async def _split_off_notices(
     engine: AsyncEngine,
     lists: list[ReadyList],
     served: Collection[str] | None,
-    agents: Sequence[ServedAgent] | None,
+    agents: Sequence[AgentInfo] | None,
 ) -> tuple[list[ReadyList], list[ReadyList]]:
     """Splits off the `on_end` callbacks that a live worker can already run.
 
@@ -105,20 +104,14 @@ async def _split_off_notices(
     taken: set[str] = set()
     left_to_others: set[str] = set()
     for worker in await read_workers(engine):
-        its_routes = {route for route in routes if _has_handler(route, _claiming_agents(worker))}
+        claiming = worker.status.agents if worker.status.state == "running" else []
+        its_routes = {route for route in routes if _has_handler(route, claiming)}
         taken |= its_routes
-        if own_queues and own_queues.isdisjoint(worker.info.get("queues", ())):
+        if own_queues and own_queues.isdisjoint(worker.status.queues):
             left_to_others |= its_routes
     ours = {one for one in taken - left_to_others if agents is None or _has_handler(one, agents)}
     rest = [one for one in lists if one.route not in taken]
     return rest, [one for one in lists if one.route in ours]
-
-
-def _claiming_agents(worker: WorkerView) -> list[ServedAgent]:
-    with suppress(*READ_ERRORS):
-        if worker.info["state"] == "running":
-            return [ServedAgent.from_json(facts) for facts in worker.info["agents"]]
-    return []
 
 
 async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[ReadyList]:
@@ -138,7 +131,7 @@ async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[Re
     return expanded
 
 
-def _has_handler(route: str, agents: Sequence[ServedAgent]) -> bool:
+def _has_handler(route: str, agents: Sequence[AgentInfo]) -> bool:
     return is_for_every_worker(route) or any(agent.can_run(route) for agent in agents)
 
 
@@ -160,11 +153,11 @@ async def _split_by_catalog(
     needing_a_worker = {ready_list.queue for ready_list in lists if ready_list.route not in known}
     if needing_a_worker:
         for worker in await read_workers(engine):
-            if worker.info.get("agents"):  # The worker has loaded its code.
+            if worker.status.agents:  # The worker has loaded its code.
                 # This worker's queues need no first worker. The exception is the queue of `on_end`
                 # callbacks. `lists` contains only callbacks that no live worker can run, so this
                 # worker is of no use to them.
-                needing_a_worker -= set(worker.info.get("queues", ())) - {END_NOTICE.QUEUE}
+                needing_a_worker -= set(worker.status.queues) - {END_NOTICE.QUEUE}
     # An empty catalog means that no worker has run yet, so assume that all tasks have handlers.
     trusted = set() if names else needing_a_worker
     handled = [one for one in lists if one.route in known or one.queue in trusted]
@@ -179,7 +172,7 @@ async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]
     if not requirement:
         return name in names or name in BUILTIN
     agents = [
-        ServedAgent(one.agent, one.role, frozenset(one.capabilities), frozenset([handler]))
+        AgentInfo(one.agent, one.role, list(one.capabilities), [handler])
         for handler in (name, DJANGO_TASK)
         if handler in names
         for one in await engine.run(get_declarations(handler))
@@ -191,7 +184,7 @@ async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]
 
 
 async def _count_messages(
-    engine: AsyncEngine, served: Collection[str] | None, agents: Sequence[ServedAgent] | None
+    engine: AsyncEngine, served: Collection[str] | None, agents: Sequence[AgentInfo] | None
 ) -> tuple[int, int]:
     """Returns the numbers of waiting and of in-progress messages for the workers' listeners."""
     agent_names = {agent.name for agent in agents or ()}

@@ -22,14 +22,13 @@ from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.process_table import in_session, signal_session
 from coordq.base.terminal import printable_json, write_lines
-from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
 from coordq.engine.codes import END_NOTICE
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
 from coordq.work.process.shutdown import STOP_S
 from coordq.work.process.spawner_link import NEEDED, READY, SURPLUS
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import AgentCounts, WorkerInfo, WorkerView
 from coordq.work.worker.agent_counters import BUILTIN
 from coordq.work.worker.child_process import wait_for_exit
 
@@ -146,11 +145,12 @@ class ManagedProcess:
     def update(self, view: WorkerView) -> None:
         """Updates the process's counters and phase from its entry in the worker registry."""
         self.worker = view.name
-        self.running = _count_tasks(view, "running") + _sum_of(view, "messages_running")
-        self.ended = _count_tasks(view, "succeeded", "failed") + _sum_of(view, "messages_ended")
-        children = view.info.get("children") or []
-        ready = [child for child in children if child.get("state") != "starting"]
-        if view.info.get("agents") and len(ready) >= self._spec.processes:
+        info = view.status
+        tasks = _count_tasks(info)
+        self.running = tasks.running + info.messages_running
+        self.ended = tasks.succeeded + tasks.failed + info.messages_ended
+        ready = [child for child in info.children if child.state != "starting"]
+        if info.agents and len(ready) >= self._spec.processes:
             self.mark_serving(view.name)
 
     def read_readiness(self) -> None:
@@ -323,18 +323,13 @@ def _write(lines: list[str]) -> None:
         write_lines(lines, sys.stderr)
 
 
-def _count_tasks(view: WorkerView, *counters: str) -> int:
+def _count_tasks(info: WorkerInfo) -> AgentCounts:
     """Sums a worker's task counters, excluding `on_end` callbacks.
 
     A worker may run callbacks for the tasks of other worker groups. Counting those could make the
     worker look busy forever, so that the autoscaler would never remove it.
     """
-    if END_NOTICE.QUEUE in view.info.get("queues", ()):
-        with suppress(*READ_ERRORS):
-            rows = [row for agent, row in view.info["by_agent"].items() if agent != BUILTIN]
-            return sum(int(row[counter]) for row in rows for counter in counters)
-    return _sum_of(view, *counters)
-
-
-def _sum_of(view: WorkerView, *counters: str) -> int:
-    return sum(count_or_zero(view.info.get(name)) for name in counters)
+    if END_NOTICE.QUEUE in info.queues:
+        rows = [row for agent, row in info.by_agent.items() if agent != BUILTIN]
+        return sum(rows, AgentCounts())
+    return AgentCounts(succeeded=info.succeeded, failed=info.failed, running=info.running)

@@ -13,7 +13,7 @@ from typing import Any, Final
 from coordq.base.background_tasks import BackgroundTasks, wait_for_event
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, CoordqError
-from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.model import Demand
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.supervisor.calls import get_leader
 from coordq.fleet.supervisor.membership.member_list import forget_worker
@@ -28,6 +28,7 @@ from coordq.work.tasks.calls.heartbeat import release_worker_claims
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.tasks.queues.stats import read_stats
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from coordq.work.worker.remote_commands import reply_to_command
 
 BEAT_S: Final = 2.0
@@ -117,7 +118,7 @@ class RedisGateway:
             return None
 
     async def read_demand(
-        self, stats: NamespaceStats, queues: Collection[str], agents: Sequence[ServedAgent] | None
+        self, stats: NamespaceStats, queues: Collection[str], agents: Sequence[AgentInfo] | None
     ) -> Demand | None:
         """Returns the demand for these queues and agents, or None if Redis is unavailable."""
         try:

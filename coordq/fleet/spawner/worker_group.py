@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,10 +23,10 @@ from typing import Any
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import read_as
 from coordq.base.wording import pluralize
 from coordq.errors import CoordqError
-from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.model import Demand
 from coordq.fleet.spawner.autoscaler import Autoscaler, ScalingInput
 from coordq.fleet.spawner.declaration_loader import store_declarations
 from coordq.fleet.spawner.launch_spec import LaunchSpec
@@ -34,6 +34,7 @@ from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.work.process.logs import Format
 from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from coordq.work.worker.child.claiming.claim_filter import DEFAULT_QUEUE
 from coordq.work.worker.child_process import describe_exit
 
@@ -78,7 +79,7 @@ class WorkerGroup:
         self.operation = ""
         """The operation in progress on this group, such as "restarting", or ""."""
         self.queues = set(spec.queues) or {DEFAULT_QUEUE}
-        self.agents: list[ServedAgent] | None = None
+        self.agents: list[AgentInfo] | None = None
         """The agents in the group's code, or None until a process has loaded the code."""
         self._is_declaring = spec.size == 0
         """Whether a subprocess is still loading the group's code to store its declarations.
@@ -291,17 +292,16 @@ class WorkerGroup:
                 if process.has_name(view.name):
                     self._update(process, partial(process.update, view))
                     if process.phase is ProcessPhase.SERVING:
-                        self._record_declarations(view.info)
+                        self._record_declarations(view.status.agents, view.status.queues)
         if self.finishing:
             # Wake any fleet command that waits to see whether the exiting workers are still busy.
             self._changes.notify()
 
-    def _record_declarations(self, facts: Mapping[str, Any]) -> None:
+    def _record_declarations(self, agents: list[AgentInfo], queues: list[str]) -> None:
         """Records the agents and queues reported by a process that has loaded the group's code."""
-        with suppress(*READ_ERRORS):
-            if facts["agents"]:
-                self.agents = [ServedAgent.from_json(agent) for agent in facts["agents"]]
-                self.queues = set(facts["queues"])
+        if agents:
+            self.agents = agents
+            self.queues = set(queues)
 
     def update_supervisors(self, names: list[str]) -> None:
         """Marks processes as serving if they appear among these registered supervisor names."""
@@ -363,7 +363,8 @@ class WorkerGroup:
             return False
         try:
             facts = await store_declarations(self.spec)
-            self._record_declarations(facts)
+            agents = read_as(list[AgentInfo], facts.get("agents", []))
+            self._record_declarations(agents, facts.get("queues", []))
         except CoordqError:
             self.agents = None
             raise

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, Final
 
+from coordq.work.tasks.queues.worker_info import AgentCounts, WorkerInfo
 from coordq.work.worker import agent_stats
-from coordq.work.worker.agent_stats import whole_or_zero as _whole
 
 QUEUES_MAX: Final = 100
 """The maximum number of queues in the report. The busiest queues are kept."""
@@ -25,8 +25,6 @@ COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "r
 """The counters of a queue."""
 ENDINGS: Final = ("succeeded", "failed", "cancelled")
 PERCENTILES: Final = (50, 95, 99)
-_WORKER_COUNTERS: Final = ("held_ms", "worked_ms", "succeeded", "failed")
-_AGENT_COUNTERS: Final = ("succeeded", "failed", "worked_ms")
 _BUCKETS_MAX: Final = 64
 
 
@@ -128,14 +126,14 @@ class RateMeter:
         self._workers: dict[str, DecayingSum] = {}
         self._agents: dict[str, DecayingSum] = {}
         self._last_queues: dict[str, dict[str, int]] = {}
-        self._last_workers: dict[str, Mapping[str, Any]] = {}
+        self._last_workers: dict[str, WorkerInfo] = {}
         self._at_s: float | None = None
 
     def update(
         self,
         at_s: float,
         queues: Mapping[str, Mapping[str, int]],
-        workers: Mapping[str, Mapping[str, Any]],
+        workers: Mapping[str, WorkerInfo],
     ) -> dict[str, Any]:
         """Takes a reading, and returns the metrics as plain JSON.
 
@@ -168,16 +166,12 @@ class RateMeter:
         self._last_workers = dict(workers)
         return self._metrics()
 
-    def _update_agents(self, workers: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
+    def _update_agents(self, workers: Mapping[str, WorkerInfo], elapsed_s: float) -> None:
         """Adds the growth of the workers' counters since the previous reading to each agent's sums.
 
         A new agent's rates are calculated as if the agent had existed since the previous reading.
         """
-        seen = {
-            name
-            for info in workers.values()
-            for name in (*agent_stats.roles(info), *agent_stats.counts(info))
-        }
+        seen = {name for info in workers.values() for name in agent_stats.agent_names(info)}
         _update_names(self._agents, seen, elapsed_s, unseen_s=elapsed_s)
         for worker, info in workers.items():
             for name, growth in _agent_growth(info, self._last_workers.get(worker)).items():
@@ -187,7 +181,7 @@ class RateMeter:
         """Returns the metrics report. Counter keys such as `ended_s` are rates per second."""
         fleet = self._fleet
         slots = sum(slots_of(info) for info in self._last_workers.values())
-        busy = sum(_whole(info.get("running")) for info in self._last_workers.values())
+        busy = sum(info.running for info in self._last_workers.values())
         busiest = sorted(self._queues, key=lambda name: -self._queues[name].rate(*COUNTERS))
         return {
             "window_s": WINDOW_S,
@@ -216,7 +210,7 @@ class RateMeter:
         info = self._last_workers[name]
         return {
             "ended_s": worker.rate("succeeded", "failed"),
-            "busy": _whole(info.get("running")),
+            "busy": info.running,
             "slots": slots_of(info),
             "worked_percent": worker.worked(),
             "overhead_percent": worker.overhead(),
@@ -253,15 +247,12 @@ def _update_names(
         kept[name] = DecayingSum(unseen_s)
 
 
-def slots_of(info: Mapping[str, Any]) -> int:
+def slots_of(info: WorkerInfo) -> int:
     """Returns how many tasks a worker can run at once."""
-    known = _whole(info.get("slots"))
-    return known or _whole(info.get("concurrency")) * max(1, _whole(info.get("processes")))
+    return info.slots or info.concurrency * max(1, info.processes)
 
 
-def _worker_growth(
-    now: Mapping[str, Any], before: Mapping[str, Any] | None, elapsed_s: float
-) -> CounterDelta:
+def _worker_growth(now: WorkerInfo, before: WorkerInfo | None, elapsed_s: float) -> CounterDelta:
     """Returns the increase of a worker's counters since the previous reading.
 
     If the worker was not in the previous reading, the result is empty. The worker may just have
@@ -270,43 +261,39 @@ def _worker_growth(
     """
     if before is None:
         return CounterDelta({})
-    if before.get("started_ms") != now.get("started_ms"):
-        before = {}
+    if before.started_ms != now.started_ms:
+        before = WorkerInfo()
     sums = {
-        name: max(0, _whole(now.get(name)) - _whole(before.get(name))) for name in _WORKER_COUNTERS
+        "held_ms": max(0, now.held_ms - before.held_ms),
+        "slots_ms": slots_of(now) * elapsed_s * 1000,
+        **_run_growth(now, before),
     }
-    return CounterDelta(
-        {**sums, "slots_ms": slots_of(now) * elapsed_s * 1000},
-        _list_growth(now.get("waits"), before.get("waits")),
-        _list_growth(now.get("runs"), before.get("runs")),
-    )
+    waits = _list_growth(now.waits, before.waits)
+    return CounterDelta(sums, waits, _list_growth(now.runs, before.runs))
 
 
-def _agent_growth(
-    now: Mapping[str, Any], before: Mapping[str, Any] | None
-) -> dict[str, CounterDelta]:
+def _agent_growth(now: WorkerInfo, before: WorkerInfo | None) -> dict[str, CounterDelta]:
     """Like `_worker_growth`, but returns the counters' increase for each agent of a worker."""
     if before is None:
         return {}
-    was_restarted = before.get("started_ms") != now.get("started_ms")
+    was_restarted = before.started_ms != now.started_ms
     earlier = {} if was_restarted else agent_stats.counts(before)
-    growth = {}
-    for agent, counts in agent_stats.counts(now).items():
-        earlier_counts = earlier.get(agent, {})
-        growth[agent] = CounterDelta(
-            {name: max(0, counts[name] - earlier_counts.get(name, 0)) for name in _AGENT_COUNTERS}
-        )
-    return growth
+    return {
+        agent: CounterDelta(_run_growth(counts, earlier.get(agent, AgentCounts())))
+        for agent, counts in agent_stats.counts(now).items()
+    }
 
 
-def _list_growth(now: Any, before: Any) -> list[float]:
+def _run_growth(now: WorkerInfo | AgentCounts, before: WorkerInfo | AgentCounts) -> dict[str, int]:
+    return {
+        "succeeded": max(0, now.succeeded - before.succeeded),
+        "failed": max(0, now.failed - before.failed),
+        "worked_ms": max(0, now.worked_ms - before.worked_ms),
+    }
+
+
+def _list_growth(now: list[int], before: list[int]) -> list[float]:
     """Returns by how much each bucket of a histogram has grown."""
-    new = _histogram(now)
-    old = _histogram(before)
-    old += [0] * (len(new) - len(old))
+    new = now[:_BUCKETS_MAX]
+    old = before + [0] * (len(new) - len(before))
     return [float(max(0, a - b)) for a, b in zip(new, old, strict=False)]
-
-
-def _histogram(value: Any) -> list[int]:
-    """Parses a histogram into a list of bucket counts. An invalid count becomes 0."""
-    return [_whole(count) for count in value[:_BUCKETS_MAX]] if isinstance(value, list) else []

@@ -11,7 +11,8 @@ from coordq.base.untrusted_data import has_shape
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.fleet.supervisor.membership.status import FleetStatus
-    from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
+    from coordq.work.tasks.queues.calls import NamespaceStats
+    from coordq.work.tasks.queues.worker_info import WorkerView
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from coordq.interfaces.checks.inspection import Inspection
     from coordq.work.claims.calls import Claimant
     from coordq.work.tasks.model import Task
-    from coordq.work.tasks.queues.calls import WorkerView
+    from coordq.work.tasks.queues.worker_info import WorkerView
 
 PAGE: Final = 200
 SHOWN_MAX: Final = 20
@@ -89,7 +89,7 @@ def _unserved(inspection: Inspection) -> Iterator[CheckFinding]:
     )
     scheduled = client.tasks.list(state="scheduled", limit=SCHEDULED_MAX) if stats.workers else []
     claimants = inspection.read(active_claimants, client.engine)
-    served = {name for worker in stats.workers for name in worker.info.get("queues", [])}
+    served = {name for worker in stats.workers for name in worker.status.queues}
     scaled_to_zero = inspection.on_demand("queues") - served
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):

@@ -182,12 +182,11 @@ class FleetReader:
             yield defined.BREAKERS, (state,), states[state]
 
     async def _read_workers(self) -> AsyncIterator[Sample]:
-        infos = [worker.info for worker in await read_workers(self._engine)]
-        states = Counter(info.get("state", "running") for info in infos)
+        infos = [worker.status for worker in await read_workers(self._engine)]
+        states = Counter(info.state for info in infos)
         for state in ("running", "draining", "stalled"):
             yield defined.WORKERS, (state,), states[state]
-        hosted = (agent for info in infos for agent in info.get("agents", ()))
-        online = {str(agent.get("name")) for agent in hosted if isinstance(agent, dict)}
+        online = {agent.name for info in infos for agent in info.agents}
         now_ms = await self._now_ms()
         for name, entry in (await self._hash(agent_keys.external_agents)).items():
             online_until_ms = count_or_zero(entry.partition(b" ")[0])

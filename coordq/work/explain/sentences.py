@@ -19,7 +19,6 @@ from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
-from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.history.model import TaskSummary, summary_as_task
@@ -27,7 +26,7 @@ from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step
 from coordq.work.tasks.options.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
 from coordq.work.tasks.options.spec import read_requirement
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 from coordq.work.tasks.stored_waits import open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8
@@ -97,8 +96,8 @@ def _claimant_names(task: Task, claimants: Iterable[Claimant]) -> list[str]:
 
 
 def _accepting_workers(task: Task, workers: Sequence[WorkerView]) -> list[WorkerView]:
-    able = (worker for worker in workers if can_claim(worker, task))
-    return [worker for worker in able if worker.info.get("state", "running") == "running"]
+    able = (worker for worker in workers if can_claim(worker.status, task))
+    return [worker for worker in able if worker.status.state == "running"]
 
 
 def explain_task(
@@ -256,7 +255,7 @@ def _explain_state(
         return _explain_ready_task(task, details, workers, _claimant_names(task, claimants))
     sentence = _EXPLAIN[task.state](task)
     if task.state is TaskState.RUNNING:
-        stalled = {worker.name for worker in workers if worker.info.get("state") == "stalled"}
+        stalled = {worker.name for worker in workers if worker.status.state == "stalled"}
         worker_name, _, _child = str(task.worker).rpartition("/")
         if worker_name in stalled:
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
@@ -427,7 +426,9 @@ def _explain_ready(
     if obstacle is Obstacle.LIMIT and details.limit_wait:
         return _explain_limit(details.limit_wait)
     if obstacle is Obstacle.NOT_ACCEPTING:
-        return _explain_not_accepting([worker for worker in workers if can_claim(worker, task)])
+        return _explain_not_accepting(
+            [worker for worker in workers if can_claim(worker.status, task)]
+        )
     return _explain_position(task, details, _accepting_workers(task, workers), claimant_names)
 
 
@@ -435,7 +436,7 @@ def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
     """Returns an extra sentence if the task may change queues once a worker declares it."""
     if not task.was_undeclared or "queue" in (task.spec.given_options or ()):
         return ""
-    if not workers or any(_serves_route(worker, task.spec.route) for worker in workers):
+    if not workers or any(_serves_route(worker.status, task.spec.route) for worker in workers):
         return ""
     return " It gets its declared queue and options when a worker declares it."
 
@@ -451,7 +452,7 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
 
 
 def _explain_unserved_hook(route: str, workers: Sequence[WorkerView]) -> str:
-    if any(_serves_route(worker, route) for worker in workers):
+    if any(_serves_route(worker.status, route) for worker in workers):
         return ""
     _role, _capabilities, agent = read_requirement(route.partition("@")[2])
     return (
@@ -467,24 +468,24 @@ def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]
             f" Or let an agent that {_requirements(requirement)} claim it." if requirement else ""
         )
         return f"No worker is alive. Start one with `coordq worker`.{others}"
-    if not any(_queues_of(worker) for worker in workers):
+    if not any(worker.status.queues for worker in workers):
         return (
             f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
             "their code. If this lasts, read their log."
         )
     _role, _capabilities, assignee = read_requirement(requirement)
-    hosted = {str(agent.get("name")) for worker in workers for agent in _agents_of(worker)}
+    hosted = {agent.name for worker in workers for agent in worker.status.agents}
     if assignee and assignee not in hosted:
         return (
             f"It is assigned to the agent {assignee!r}, which no live worker has: they have "
             f"{_list_some(sorted(hosted))}. Start its worker, or let it claim the task. No other "
             "agent takes it, not even a stand-in: to hand it over, cancel it and assign it again."
         )
-    serving = [worker for worker in workers if queue in _queues_of(worker)]
+    serving = [worker for worker in workers if queue in worker.status.queues]
     if not serving:
-        served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
+        served = _list_some(sorted({name for worker in workers for name in worker.status.queues}))
         return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
-    if any(_serves_route(worker, route) for worker in serving):
+    if any(_serves_route(worker.status, route) for worker in serving):
         return ""
     return _explain_no_agent(queue, route, serving)
 
@@ -492,8 +493,8 @@ def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]
 def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> str:
     """Explains why no worker of a queue has an agent for a task's name and requirements."""
     task_name, _, requirement = route.removeprefix(f"{EXPAND}@").partition("@")
-    agents = [agent for worker in serving for agent in _agents_of(worker)]
-    known = {str(name) for agent in agents for name in _list_field(agent, "tasks")}
+    agents = [agent for worker in serving for agent in worker.status.agents]
+    known = {name for agent in agents for name in agent.tasks}
     if task_name not in known:
         similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)
         hint = f" (did you mean {similar!r}?)" if similar else ""
@@ -507,8 +508,7 @@ def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> 
 def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
     names_by_state: dict[str, list[str]] = {}
     for worker in able:
-        state = str(worker.info.get("state"))
-        names_by_state.setdefault(state, []).append(worker.name)
+        names_by_state.setdefault(worker.status.state, []).append(worker.name)
     causes = []
     for state, names in sorted(names_by_state.items()):
         verb = "is" if len(names) == 1 else "are"
@@ -519,8 +519,8 @@ def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
 def _explain_position(
     task: Task, details: TaskDetails, accepting: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
-    slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
-    busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
+    slots = sum(worker.status.slots for worker in accepting)
+    busy = sum(worker.status.running for worker in accepting)
     if task.position == 0:
         position = "it is the next"
     elif task.position is None:
@@ -610,45 +610,23 @@ def _requirements(requirement: str) -> str:
     return " and ".join(parts)
 
 
-def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
-    return [agent for agent in _list_field(worker.info, "agents") if isinstance(agent, dict)]
-
-
 def neighbours_of_stuck_tasks(workers: Sequence[WorkerView]) -> dict[str, dict[str, str]]:
     """Maps each stuck task's ID to the other tasks and listeners in its process, as {ID: name}."""
     found = {}
     for worker in workers:
-        for child in worker.info.get("children", ()):
-            neighbours = child.get("neighbours")
-            for task_id in _list_field(child, "stuck"):
-                found[str(task_id)] = neighbours if isinstance(neighbours, dict) else {}
+        for child in worker.status.children:
+            for task_id in child.stuck or ():
+                found[task_id] = child.neighbours or {}
     return found
 
 
-def _queues_of(worker: WorkerView) -> list[str]:
-    return [str(name) for name in worker.info.get("queues", [])]
-
-
-def _list_field(facts: Mapping[str, object], key: str) -> list[object]:
-    value = facts.get(key, [])
-    return value if isinstance(value, list) else []
-
-
-def can_claim(worker: WorkerView, task: Task) -> bool:
+def can_claim(info: WorkerInfo, task: Task) -> bool:
     """Returns whether the worker serves the task's queue and has an agent for the task."""
-    return task.queue in _queues_of(worker) and _serves_route(worker, task.spec.route)
+    return task.queue in info.queues and _serves_route(info, task.spec.route)
 
 
-def _serves_route(worker: WorkerView, route: str) -> bool:
-    if is_for_every_worker(route):
-        return True
-    for agent in _agents_of(worker):
-        task_names = {str(name) for name in _list_field(agent, "tasks")}
-        role = str(agent.get("role", ""))
-        capabilities = {str(name) for name in _list_field(agent, "capabilities")}
-        if can_serve(route, task_names, role, capabilities, agent=str(agent.get("name", ""))):
-            return True
-    return False
+def _serves_route(info: WorkerInfo, route: str) -> bool:
+    return is_for_every_worker(route) or any(agent.can_run(route) for agent in info.agents)
 
 
 def _list_some(names: list[str]) -> str:

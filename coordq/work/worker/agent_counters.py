@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from operator import add
 from typing import Final
 
+from coordq.work.tasks.queues.worker_info import AgentCounts
 from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
 
 BUILTIN_ROW: Final = 0
@@ -24,7 +25,7 @@ OTHERS: Final = "*"
 FIELDS: Final = ("succeeded", "failed", "worked_ms", "running")
 """The counters kept for each agent. `worked_ms` is the total duration of its finished runs.
 
-To add a counter, also increase `shared_claim_table.ROW_WORDS`.
+To add a counter, also increase `shared_claim_table.ROW_WORDS`. `AgentCounts` has the same order.
 """
 
 AgentSums = dict[str, list[int]]
@@ -114,8 +115,6 @@ def read(
     return sums
 
 
-def to_json(sums: AgentSums) -> dict[str, dict[str, int]]:
+def to_counts(sums: AgentSums) -> dict[str, AgentCounts]:
     """Returns the counters by name, without agents that have done nothing."""
-    return {
-        name: dict(zip(FIELDS, counts, strict=True)) for name, counts in sums.items() if any(counts)
-    }
+    return {name: AgentCounts(*counts) for name, counts in sums.items() if any(counts)}

@@ -9,8 +9,8 @@ import builtins
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.calls.heartbeat import send_worker_command
-from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.queues.worker_info import WorkerView
 
 
 class AsyncWorkersAPI(AsyncAPIBase):

@@ -18,6 +18,7 @@ from coordq.base.subprocesses import kill_left_by, kill_session
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
+from coordq.work.tasks.queues.worker_info import ChildInfo
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.recycling import resident_bytes
 from coordq.work.worker.settings import WorkerSettings
@@ -232,23 +233,21 @@ class ChildProcess:
         """Returns the child's memory use. Prefers /proc, since a blocked child cannot report."""
         return resident_bytes(self.pid) or round(self.memory_mb * 2**20)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ChildInfo:
         """Returns the child's status, for lists and health checks."""
         has_exited = self.phase is ChildPhase.EXITED
         running = 0 if has_exited else self.claim_table.get(CounterField.RUNNING)
-        status = {
-            "index": self.index,
-            "generation": self.generation,
-            "pid": self.pid,
-            "state": "stalled" if self.stalled else str(self.phase),
-            "running": running,
-            "memory_bytes": 0 if has_exited else self._memory_bytes(),
-        }
-        if self.slots_report:
-            status["stuck"] = self.slots_report["stuck"]
-            if neighbours := self.slots_report.get("neighbours"):
-                status["neighbours"] = neighbours
-        return status
+        report = self.slots_report
+        return ChildInfo(
+            index=self.index,
+            generation=self.generation,
+            pid=self.pid,
+            state="stalled" if self.stalled else str(self.phase),
+            running=running,
+            memory_bytes=0 if has_exited else self._memory_bytes(),
+            stuck=report["stuck"] if report else None,
+            neighbours=(report.get("neighbours") or None) if report else None,
+        )
 
 
 def _environment(worker: WorkerSettings) -> dict[str, str]:

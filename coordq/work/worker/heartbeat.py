@@ -25,9 +25,9 @@ import logging
 import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Any, Final
+from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import wait_for_event
@@ -47,6 +47,7 @@ from coordq.work.tasks.calls.heartbeat import (
     reclaim_expired,
     unregister_worker,
 )
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from coordq.work.worker.child_pool import ChildPool
 from coordq.work.worker.child_process import ChildProcess
 from coordq.work.worker.settings import LEASE_BEATS, WorkerSettings
@@ -57,13 +58,6 @@ CHUNK: Final = 500
 RECLAIMS_MAX: Final = 125
 """The maximum number of pages of expired claims that one heartbeat reclaims."""
 RETRY_S: Final = 0.3
-COUNTERS: Final = frozenset(
-    ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")
-) | {"messages_running", "messages_ended"}
-"""The fields of the worker's status that may reach Redis a few seconds late.
-
-A change to any other field forces a full heartbeat.
-"""
 CHECK_EVERY: Final = 3
 """Every third heartbeat also asks Redis when the next lease of any worker expires.
 
@@ -79,7 +73,7 @@ than this, or if the estimate of Redis's clock may be off by more than this.
 
 _log = logging.getLogger("coordq.worker")
 
-Info = Callable[[], dict[str, Any]]
+Info = Callable[[], WorkerInfo]
 Claims = Sequence[tuple[ChildProcess, ClaimRecord]]
 
 
@@ -92,7 +86,7 @@ class _ShardState:
     beat_requested: asyncio.Event = field(default_factory=asyncio.Event)
     sent_info: bytes | None = None
     """The worker's info as Redis has it."""
-    sent_status: dict[str, Any] | None = None
+    sent_status: WorkerInfo | None = None
     """The info that was last sent to Redis, without its counters."""
     sent_busy: bool = False
     """Whether the info that was last sent shows running tasks or messages."""
@@ -354,19 +348,33 @@ def _expiry(expires_in_ms: int | None) -> float:
     return clock.monotonic() + max(0, expires_in_ms) / 1000 + random.uniform(0.02, 0.2)
 
 
-def _encoded(info: dict[str, Any]) -> bytes:
-    return json.dumps(info, separators=(",", ":")).encode()
+def _encoded(info: WorkerInfo) -> bytes:
+    return json.dumps(info.to_json(), separators=(",", ":")).encode()
 
 
-def _is_busy(info: dict[str, Any]) -> bool:
-    return bool(info.get("running") or info.get("messages_running"))
+def _is_busy(info: WorkerInfo) -> bool:
+    return bool(info.running or info.messages_running)
 
 
-def _status_in(info: dict[str, Any]) -> dict[str, Any]:
-    """Returns the worker's info without the counters, whose changes are not urgent."""
-    status = {name: fact for name, fact in info.items() if name not in COUNTERS}
-    status["children"] = [{**child, "running": 0} for child in info["children"]]
-    return status
+def _status_in(info: WorkerInfo) -> WorkerInfo:
+    """Returns the worker's info without the counters, which may reach Redis a few seconds late.
+
+    A change to any other field forces a full heartbeat.
+    """
+    return replace(
+        info,
+        running=0,
+        succeeded=0,
+        failed=0,
+        messages_running=0,
+        messages_ended=0,
+        held_ms=0,
+        worked_ms=0,
+        waits=[],
+        runs=[],
+        by_agent={},
+        children=[replace(child, running=0) for child in info.children],
+    )
 
 
 def _stop_handlers(claims: Claims, reply: HeartbeatReply) -> None:

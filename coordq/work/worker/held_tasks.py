@@ -22,7 +22,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError
 from coordq.work.tasks.calls.held import offer_held
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 PAGE: Final = 100
 BUSY_PAUSE_S: Final = 0.5
@@ -49,14 +49,14 @@ class HeldTasks:
     """Scans the held tasks, and lets this worker try to replay each of them once.
 
     Args:
-        worker: The worker's name, queues, agents and release.
+        info: The worker's name, queues, agents and release.
         started_ms: When the worker started or last reloaded its code, by Redis's clock.
         pause_s: How often to check for new held tasks.
         on_offers: Called when the children should claim, and after each page of a backlog.
     """
 
     engine: AsyncEngine
-    worker: WorkerView
+    info: WorkerInfo
     started_ms: int
     pause_s: float
     on_offers: Callable[[], None]
@@ -102,9 +102,8 @@ class HeldTasks:
         reply = await self.engine.execute(shard, "ZRANGEBYSCORE", key, after, "+inf", *page)
         ids = [task_id.decode(errors="replace") for task_id in reply[::2]]
         if ids or position.offers:
-            release = self.worker.info["release"]
             served = await self._served(ids)
-            offer = offer_held(shard, self.worker.name, release, self.started_ms, served)
+            offer = offer_held(shard, self.info.worker, self.info.release, self.started_ms, served)
             position.offers = await self.engine.run(offer)
         if ids:
             position.after = b"%d" % float(reply[-1])
@@ -116,4 +115,4 @@ class HeldTasks:
         from coordq.work.tasks.listing.search import read_specs
 
         tasks = await read_specs(self.engine, ids)
-        return [task.id for task in tasks.values() if can_claim(self.worker, task)]
+        return [task.id for task in tasks.values() if can_claim(self.info, task)]

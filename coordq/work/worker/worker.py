@@ -41,7 +41,7 @@ from coordq.work.tasks.blobs.stores import has_store, open_store
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.options.builtin_names import RESERVED
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import AgentInfo, WorkerInfo
 from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child.reporting.time_accounting import trimmed
@@ -476,10 +476,12 @@ class Worker:
         """Starts a loop that wakes held tasks, in case the child's code matches their journals."""
         if self._held_loop is not None:
             self._held_loop.cancel()
-        info = {"queues": child.queues, "agents": child.agents, "release": child.release}
+        info = WorkerInfo(
+            worker=self._name, queues=child.queues, agents=_agents_of(child), release=child.release
+        )
         self._held_tasks = HeldTasks(
             self._engine,
-            WorkerView(self._name, 0, info),
+            info,
             started_ms=self._code_since_ms,
             pause_s=2 * self._settings.beat_s,
             on_offers=self._claim_held,
@@ -603,7 +605,7 @@ class Worker:
             return "stalled"
         return "running"
 
-    def _info(self) -> dict[str, Any]:
+    def _info(self) -> WorkerInfo:
         """Returns the worker's entry in the registry.
 
         Heartbeats resend the entry whenever it changes, so it should stay constant in an idle
@@ -615,41 +617,41 @@ class Worker:
         # Describe the newest child, because older children may still run the code from before a
         # reload.
         newest = loaded[-1] if loaded else None
-        return {
-            "worker": self._name,
-            "host": self._host,
-            "pid": os.getpid(),
-            "state": self._state(),
-            "zone": settings.zone,
-            "incarnation": self._heartbeat.incarnation,
-            "lost": self._heartbeat.lost,
-            "beat_ms": settings.beat_ms,
-            "lease_ms": settings.lease_ms,
-            "labels": settings.labels,
-            "version": coordq.__version__,
-            "started_ms": self._started_ms,
-            **self._gossip.info,
-            **({"health": self._health.address} if self._health else {}),
-            "concurrency": settings.concurrency,
-            "slots": settings.concurrency * settings.processes,
-            "processes": settings.processes,
-            "queues": newest.queues if newest else [name for name, _ in settings.queues],
-            "agents": newest.agents if newest else [],
-            "code_version": newest.code_version if newest else "",
-            "release": newest.release if newest else "",
-            "running": self._child_pool.running(),
-            "succeeded": totals.succeeded,
-            "failed": totals.failed,
-            "messages_running": self._child_pool.messages_running(),
-            "messages_ended": totals.messages_ended,
-            "held_ms": totals.held_ms,
-            "worked_ms": totals.worked_ms,
-            "waits": trimmed(totals.waits),
-            "runs": trimmed(totals.runs),
-            "parent_memory_bytes": round(rss_mb() * 2**20),
-            "by_agent": agent_counters.to_json(totals.by_agent),
-            "children": [child.status() for child in self._child_pool.children],
-        }
+        return WorkerInfo(
+            worker=self._name,
+            host=self._host,
+            pid=os.getpid(),
+            state=self._state(),
+            zone=settings.zone,
+            incarnation=self._heartbeat.incarnation,
+            lost=self._heartbeat.lost,
+            beat_ms=settings.beat_ms,
+            lease_ms=settings.lease_ms,
+            labels=settings.labels,
+            version=coordq.__version__,
+            started_ms=self._started_ms,
+            gossip=self._gossip.info.get("gossip"),
+            health=self._health.address if self._health else None,
+            concurrency=settings.concurrency,
+            slots=settings.concurrency * settings.processes,
+            processes=settings.processes,
+            queues=newest.queues if newest else [name for name, _ in settings.queues],
+            agents=_agents_of(newest) if newest else [],
+            code_version=newest.code_version if newest else "",
+            release=newest.release if newest else "",
+            running=self._child_pool.running(),
+            succeeded=totals.succeeded,
+            failed=totals.failed,
+            messages_running=self._child_pool.messages_running(),
+            messages_ended=totals.messages_ended,
+            held_ms=totals.held_ms,
+            worked_ms=totals.worked_ms,
+            waits=trimmed(totals.waits),
+            runs=trimmed(totals.runs),
+            parent_memory_bytes=round(rss_mb() * 2**20),
+            by_agent=agent_counters.to_counts(totals.by_agent),
+            children=[child.status() for child in self._child_pool.children],
+        )
 
     def _gossip_status(self) -> GossipStatus:
         settings = self._settings
@@ -688,8 +690,20 @@ class Worker:
             "worked_s": self._child_pool.totals().worked_ms / 1000,
             "cpu_s": round(times.user + times.system + self._children_cpu_s, 3),
             "memory_bytes": round(memory_mb * 2**20),
-            "children": [child.status() for child in children],
+            "children": [child.status().to_json() for child in children],
         }
+
+
+def _agents_of(child: ChildProcess) -> list[AgentInfo]:
+    return [
+        AgentInfo(
+            name=agent["name"],
+            role=agent["role"],
+            capabilities=agent["capabilities"],
+            tasks=agent["tasks"],
+        )
+        for agent in child.agents
+    ]
 
 
 def _warn_of_typos(served: list[str], named: list[str]) -> None:

@@ -23,7 +23,6 @@ from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions.calls import PARTICIPANTS_MAX
 from coordq.fleet.demand.calls import count_messages
-from coordq.fleet.demand.model import ServedAgent
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.supervisor import calls, election_mode, spawner_registry, stored_settings
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
@@ -36,6 +35,7 @@ from coordq.integrations.rq import calls as rq
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls import question_cycle
 from coordq.work.tasks.queues.stats import read_queues
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from coordq.work.tasks.tenants.calls import remove_unused_tenants
 from coordq.work.worker import plan_cleanup
 from coordq.work.worker.remote_commands import reply_to_command
@@ -106,7 +106,7 @@ async def demand(run: ScenarioRun) -> None:
     await run.client.bus.add_group(new_group(run.name, "orders.*"))
     await run.client.bus.publish("orders.counted", 1)
     served = [run.name, "backlog", "tenants"]
-    agent = ServedAgent("bench", "", frozenset(), frozenset({"echo", "other"}))
+    agent = AgentInfo("bench", "", [], ["echo", "other"])
     await read_demand(engine, await read_queues(engine, served), served=served, agents=[agent])
     await run.call(count_messages(0, [run.name, "group-0", "group-1"]))
     await run.call(unsubscribe(0, run.name))

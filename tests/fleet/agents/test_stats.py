@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.fleet.supervisor.metrics import RateMeter
+from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 from coordq.work.worker.agent_stats import AgentStats, summarize
 
 
@@ -17,12 +19,13 @@ def counts(succeeded: int = 0, failed: int = 0, worked_ms: int = 0, running: int
     return {"succeeded": succeeded, "failed": failed, "worked_ms": worked_ms, "running": running}
 
 
-def worker_info(*agents: tuple[str, str], **facts: Any) -> dict[str, Any]:
+def worker_info(*agents: tuple[str, str], **facts: Any) -> WorkerInfo:
     """The info of a worker with these agents, each with its role."""
-    return {"started_ms": 1, "agents": [{"name": n, "role": r} for n, r in agents], **facts}
+    stored = {"started_ms": 1, "agents": [{"name": n, "role": r} for n, r in agents], **facts}
+    return read_worker_info(json.dumps(stored).encode())
 
 
-def by_name(*infos: dict[str, Any], rates: Any = None) -> dict[str, AgentStats]:
+def by_name(*infos: WorkerInfo, rates: Any = None) -> dict[str, AgentStats]:
     """The statistics by agent."""
     return {one.name: one for one in summarize(infos, rates)}
 
@@ -74,8 +77,9 @@ JUNK = st.recursive(
     st.lists(st.fixed_dictionaries({}, optional={"agents": JUNK, "by_agent": JUNK}), max_size=3),
     st.fixed_dictionaries({}, optional={"agents": JUNK}),
 )
-def test_invalid_infos_do_no_harm(infos: list[dict[str, Any]], rates: dict[str, Any]) -> None:
+def test_invalid_infos_do_no_harm(stored: list[dict[str, Any]], rates: dict[str, Any]) -> None:
     """Anybody may write to Redis."""
+    infos = [worker_info(**facts) for facts in stored]
     meter = RateMeter()
     for at in (0.0, 5.0):
         meter.update(at, {}, dict(zip("abc", infos, strict=False)))
@@ -117,10 +121,8 @@ def test_a_restarted_worker_counts_from_zero(now: Any) -> None:
     meter = RateMeter()
     meter.update(0, {}, {"w": worker_info(by_agent={"ada": counts(100, 5, 900)})})
 
-    anew = meter.update(5, {}, {"w": worker_info(by_agent={"ada": now}) | {"started_ms": 2}})
-    fallen = meter.update(
-        10, {}, {"w": worker_info(by_agent={"ada": counts()}) | {"started_ms": 2}}
-    )
+    anew = meter.update(5, {}, {"w": worker_info(by_agent={"ada": now}, started_ms=2)})
+    fallen = meter.update(10, {}, {"w": worker_info(by_agent={"ada": counts()}, started_ms=2)})
 
     assert anew["agents"]["ada"]["ended_s"] == now["succeeded"] / 5
     assert fallen["agents"]["ada"]["ended_s"] >= 0

@@ -22,7 +22,6 @@ from coordq.fleet.supervisor.calls import (
 )
 from coordq.fleet.supervisor.membership.member_list import (
     MemberChange,
-    WorkerInfo,
     forget_worker,
     new_member,
     read_heartbeats,
@@ -35,6 +34,7 @@ from coordq.fleet.supervisor.spawner_registry import (
     send_spawner_command,
 )
 from coordq.work.tasks.calls.read_only import end_read_only, set_read_only
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from coordq.work.worker.remote_commands import reply_inbox_name, reply_to_command
 from tests.servers import Server
 from tests.work.shard_client import ShardClient

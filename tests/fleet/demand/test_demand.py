@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from threading import Event
 from typing import Any
 
@@ -14,12 +15,13 @@ from coordq import Agent, Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.fleet.demand import calls
-from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.model import Demand
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.demand.startable import ENTRIES_MAX, LISTS_MAX
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.options.builtin_names import BUILTIN
 from coordq.work.tasks.queues.stats import read_queues
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, finish_task
@@ -27,11 +29,11 @@ from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
 
-OURS = ServedAgent("ours", "writer", frozenset({"gpu"}), frozenset({"job"}))
+OURS = AgentInfo("ours", "writer", ["gpu"], ["job"])
 
 
 def demand(
-    client: Client, *, served: list[str] | None = None, agents: Sequence[ServedAgent] | None = None
+    client: Client, *, served: list[str] | None = None, agents: Sequence[AgentInfo] | None = None
 ) -> Demand:
     async def read() -> Demand:
         url = client.engine.address.with_shards
@@ -237,7 +239,7 @@ def test_messages_count_for_the_workers_of_their_listener(client: Client) -> Non
     assert demand(client).waiting == 7
     assert demand(client, served=["mail"], agents=[OURS]).waiting == 7
     assert demand(client, served=["images"]).load == 0
-    assert demand(client, agents=[OURS._replace(name="theirs")]).load == 0
+    assert demand(client, agents=[replace(OURS, name="theirs")]).load == 0
 
     run_burst(client, new_agent(), queues=["mail"])
     assert demand(client).load == 0, "the other group still has them"
@@ -380,10 +382,10 @@ def test_calls_of_on_end_count_unless_the_workers_of_other_queues_make_them(clie
     @agent.task
     def job() -> None: ...
 
-    def waiting(queue: str, agents: Sequence[ServedAgent] | None = None) -> int:
+    def waiting(queue: str, agents: Sequence[AgentInfo] | None = None) -> int:
         return demand(client, served=[queue, "coordq.hooks"], agents=agents).waiting
 
-    ours = [OURS._replace(tasks=frozenset({"coordq.on_end"}))]
+    ours = [replace(OURS, tasks=["coordq.on_end"])]
     run_burst(client, agent)
     client.tasks.enqueue_many([job.item()] * 5)
     client.queues.purge("default")

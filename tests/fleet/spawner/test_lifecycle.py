@@ -130,12 +130,13 @@ async def test_a_running_fleet_sees_who_serves_and_grows_with_its_backlog(
     """It learns both from Redis."""
     rule = ScalingRule(1, 2, scale_up_age_s=0, slots=1)
     for _ in range(5):
-        shard.enqueue(queue="mail")
+        shard.enqueue(name="send", queue="mail")
     async with running(url, tmp_path, rule, web=WAIT_FOR_SPAWNER) as (spawner, _):
         await wait_until_async(lambda: states(spawner).get("supervisor") == "starting")
         web, supervisor = (group["workers"][0]["worker"] for group in spawner._info()["groups"])
 
-        shard.heartbeat(worker=f"{web}-x", info=b'{"agents":["a"],"children":[{}]}')
+        info = b'{"queues":["mail"],"agents":[{"name":"a","tasks":["send"]}],"children":[{}]}'
+        shard.heartbeat(worker=f"{web}-x", info=info)
         shard.run(acquire_leadership(LeaderCandidate(f"{supervisor}-x", 600_000)))
 
         await wait_until_async(lambda: states(spawner)["supervisor"] == "running")

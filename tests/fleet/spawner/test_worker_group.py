@@ -6,6 +6,7 @@ Its processes only wait, which costs far less than the real workers of `test_spa
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import Awaitable, Callable, Sequence
@@ -16,13 +17,14 @@ import pytest
 
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import Conflict, CoordqError, InvalidOption
-from coordq.fleet.demand.model import Demand, ServedAgent
+from coordq.fleet.demand.model import Demand
 from coordq.fleet.spawner.autoscaler import ScalingRule
 from coordq.fleet.spawner.commands import CommandHandler
 from coordq.fleet.spawner.fleet_file import RestartConfig
 from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.fleet.spawner.worker_group import ChangeNotifier, WorkerGroup
-from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
+from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.tasks.queues.worker_info import AgentInfo, read_worker
 from tests.fleet.spawner.waiting_shell import SPEC
 from tests.waiting import wait_until_async
 from tests.work.shard_client import ShardClient
@@ -60,9 +62,13 @@ def play(redis_url: str, namespace: str) -> Play:
 
 def report(group: WorkerGroup, *, running: Sequence[int] = (0, 0, 0, 0), **counters: int) -> None:
     """Tells a group that all its processes serve, and how many tasks each of them runs."""
-    info = {"agents": ["a"], "children": [{"state": "serving"}], **counters}
+    info = {"agents": [{"name": "a"}], "children": [{"state": "serving"}], **counters}
     workers = tuple(
-        WorkerView(f"shop.web.{process.number}.{process.pid}-x", 0, info | {"running": tasks})
+        read_worker(
+            f"shop.web.{process.number}.{process.pid}-x",
+            0,
+            json.dumps(info | {"running": tasks}).encode(),
+        )
         for process, tasks in zip(group.processes, running, strict=False)
     )
     group.update(NamespaceStats((), running=0, due=0, dead_letters=0, ended=0, workers=workers))
@@ -429,7 +435,7 @@ def test_a_group_names_the_agents_for_which_it_would_wake(play: Play) -> None:
     """Only while it has no worker."""
 
     async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
-        group.agents = [ServedAgent("ada", "", frozenset(), frozenset())]
+        group.agents = [AgentInfo("ada", "", [], [])]
         assert group.status()["agents_on_demand"] == ["ada"]
 
         group.resize(1)

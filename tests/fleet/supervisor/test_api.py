@@ -27,6 +27,7 @@ from coordq.fleet.supervisor.membership.member_list import (
     update_members,
 )
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
@@ -96,10 +97,8 @@ def test_with_a_leader_its_member_list_is_used(client: Client, shard: ShardClien
     assert json.loads(json.dumps(status.to_json()))["leader"]["epoch"] == epoch
 
 
-def _worker_info() -> Any:
-    from coordq.fleet.supervisor.membership.member_list import WorkerInfo
-
-    return WorkerInfo("b", HEARTBEAT_MS, LEASE_MS, 1, 0)
+def _worker_info() -> WorkerInfo:
+    return WorkerInfo(zone="b", beat_ms=HEARTBEAT_MS, lease_ms=LEASE_MS, incarnation=1)
 
 
 def _fields(member: Any) -> dict[str, Any]:

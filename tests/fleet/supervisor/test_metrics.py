@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.fleet.supervisor.metrics import COUNTERS, RateMeter, percentile_ms
+from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 
 pytestmark = pytest.mark.integration
 
@@ -18,9 +20,9 @@ def counters(**amounts: int) -> dict[str, int]:
     return {**dict.fromkeys(COUNTERS, 0), **amounts}
 
 
-def info(**facts: Any) -> dict[str, Any]:
+def info(**facts: Any) -> WorkerInfo:
     """The info of a worker with four slots."""
-    return {"started_ms": 1, "slots": 4, "running": 0, "held_ms": 0, "worked_ms": 0, **facts}
+    return read_worker_info(json.dumps({"started_ms": 1, "slots": 4, **facts}).encode())
 
 
 def test_rates_are_right_from_the_second_reading_on() -> None:
@@ -170,7 +172,7 @@ def test_invalid_infos_do_no_harm(value: Any) -> None:
     odd = dict.fromkeys(("slots", "running", "held_ms", "runs", "waits", "started_ms"), value)
     meter.update(0, {}, {"w": info()})
 
-    facts = meter.update(5, {}, {"w": odd, "v": odd})
+    facts = meter.update(5, {}, {"w": info(**odd), "v": info(**odd)})
 
     assert set(facts["workers"]) == {"w", "v"}
 

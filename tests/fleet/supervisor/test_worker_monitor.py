@@ -20,7 +20,6 @@ from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.membership.member_list import (
     MemberChange,
     WorkerHealth,
-    WorkerInfo,
     new_member,
     update_members,
 )
@@ -31,6 +30,7 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.proxy import LossyProxy
 from tests.servers import Server

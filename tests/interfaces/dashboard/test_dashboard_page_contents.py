@@ -130,7 +130,7 @@ def test_a_worker_must_match_both_the_search_and_the_zone(client: Client) -> Non
         client.engine.execute(0, "ZADD", keys.workers(root), redis_now_ms(), name)
 
     rows = load(client, "/workers", q="v2", zone="east")["workers"].rows
-    assert [worker.name for worker, _ in rows] == ["b"]
+    assert [worker.name for worker, *_ in rows] == ["b"]
     assert load(client, "/workers")["workers"].total == 3
 
 

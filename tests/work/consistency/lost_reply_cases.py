@@ -290,7 +290,7 @@ def list_code_versions(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(code_versions.register_code_version("ab", ["default"], []))
 
     def check(versions: Any) -> None:
-        assert [one.info["code_version"] for one in versions] == ["ab"]
+        assert [one.code_version for one in versions] == ["ab"]
 
     return code_versions.list_code_versions(), check
 

@@ -11,7 +11,7 @@ import pytest
 from coordq.work.explain import sentences
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import AgentInfo, WorkerInfo, WorkerView
 from tests.work.tasks.plain_records import QUEUE, SUMMARY, TASK, task_with
 
 Facts = dict[str, Any]
@@ -182,7 +182,9 @@ def test_another_queue_is_promised_only_if_a_declaration_can_bring_it(
 ) -> None:
     """Otherwise the user would wait in vain."""
     task = task_with(given_options=given)
-    worker = WorkerView("w", 0, {"queues": ["web"], "agents": [{"tasks": [known]}]})
+    worker = WorkerView(
+        "w", 0, {}, WorkerInfo(queues=["web"], agents=[AgentInfo("a", tasks=[known])])
+    )
     assert (
         explain(task, worker)
         == f"No live worker serves queue 'mail': the 1 alive serve web.{ending}"

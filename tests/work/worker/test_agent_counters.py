@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import textwrap
@@ -12,10 +13,11 @@ import pytest
 
 from coordq import Client
 from coordq.engine import keys
+from coordq.work.tasks.queues.worker_info import AgentCounts, WorkerInfo, read_worker_info
 from coordq.work.worker import agent_counters
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.agent_stats import AgentStats, summarize
-from coordq.work.worker.heartbeat import COUNTERS
+from coordq.work.worker.heartbeat import _status_in
 from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
@@ -109,9 +111,9 @@ def test_agents_with_the_same_name_share_a_row(table: SharedClaimTable) -> None:
 
 def test_idle_agents_are_not_reported() -> None:
     """So the heartbeat of a worker with thirty idle agents stays short."""
-    reported = agent_counters.to_json({"ada": [1, 0, 7, 0], "bob": [0, 0, 0, 0]})
+    reported = agent_counters.to_counts({"ada": [1, 0, 7, 0], "bob": [0, 0, 0, 0]})
 
-    assert reported == {"ada": {"succeeded": 1, "failed": 0, "worked_ms": 7, "running": 0}}
+    assert reported == {"ada": AgentCounts(succeeded=1, worked_ms=7)}
 
 
 def agents(client: Client) -> dict[str, AgentStats]:
@@ -161,7 +163,7 @@ def test_stats_of_agents_cover_all_workers(
 
 def test_counters_of_agents_do_not_need_a_full_heartbeat() -> None:
     """They change with every task, so they may be reported a few seconds late."""
-    assert "by_agent" in COUNTERS
+    assert _status_in(WorkerInfo(by_agent={"ada": AgentCounts(1)})) == WorkerInfo()
 
 
 def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
@@ -188,9 +190,10 @@ def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: 
 
 def test_damaged_entries_in_the_info_of_a_worker_are_left_out() -> None:
     """The statistics of the other agents are still shown."""
-    info = {
+    stored = {
         "agents": ["a", {"name": 7}, {"name": "good"}],
         "by_agent": {"bad": [], "good": {"succeeded": 1}},
     }
+    info = read_worker_info(json.dumps(stored).encode())
 
     assert [(stats.name, stats.succeeded) for stats in summarize([info])] == [("good", 1)]

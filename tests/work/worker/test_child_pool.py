@@ -91,7 +91,7 @@ async def test_an_exit_with_code_0_is_reported_unless_it_was_announced(
         await end(pool, child, 0)
 
         assert ("exited with 0: releasing" in caplog.text) is not says_bye
-        assert (child.status()["state"], child.status()["running"]) == ("exited", 0)
+        assert (child.status().state, child.status().running) == ("exited", 0)
 
 
 async def test_the_claims_of_a_dead_child_are_released_on_their_own_shards(

@@ -16,6 +16,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.scripts import load
 from coordq.work.tasks.calls.claim import claim
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.settings import WorkerSettings
 from tests.fixtures.processes import NewWorker
@@ -39,7 +40,9 @@ async def beating(
     status: what it reports about itself, now and later.
     """
     settings = WorkerSettings(("none.py",), beat_s=beat_s, lease_s=60)
-    reported = {"state": "running", "succeeded": 0, "children": []} if status is None else status
+    reported: dict[str, Any] = (
+        {"state": "running", "succeeded": 0, "children": []} if status is None else status
+    )
     async with await open_async_engine(url, namespace=namespace) as engine:
         child_pool = child_pool_of(engine, settings)
         heartbeat = Heartbeat(
@@ -47,7 +50,7 @@ async def beating(
             worker="w1",
             settings=settings,
             child_pool=child_pool,
-            info=lambda: dict(reported),
+            info=lambda: WorkerInfo(**reported),
         )
         await heartbeat.join()
         loop = asyncio.create_task(heartbeat.run(0))

@@ -54,7 +54,7 @@ async def test_probes_tell_a_worker_to_restart_from_one_to_wait_for(client: Clie
                 is_healthy,
                 is_ready,
             ), (phases, silent_s)
-            assert (worker.children[0].status()["state"] == "stalled") is (state == "stalled")
+            assert (worker.children[0].status().state == "stalled") is (state == "stalled")
 
 
 async def test_a_worker_that_had_to_kill_its_children_exits_with_1(client: Client) -> None:

@@ -18,12 +18,13 @@ from coordq.errors import InvalidOption, NotFound, Refused
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
 from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
 from coordq.fleet.supervisor.membership import member_list, status
-from coordq.fleet.supervisor.membership.phi_accrual import SUSPECT_BEATS
+from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS, SUSPECT_BEATS
 from coordq.fleet.supervisor.membership.status import FleetStatus
 from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.fleet.supervisor.stored_settings import StoredSettings
 from coordq.work.tasks.calls import read_only
 from coordq.work.tasks.calls.heartbeat import release_worker_claims
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -104,9 +105,9 @@ class FleetAPI(APIBase):
                 code="worker-not-found",
                 worker=worker,
             )
-        known = member or worker_info or member_list.WorkerInfo()
+        known = member or worker_info or WorkerInfo()
         earliest_suspicion_beats, _ = SUSPECT_BEATS
-        silence_ms = int(earliest_suspicion_beats * known.beat_ms)
+        silence_ms = int(earliest_suspicion_beats * (known.beat_ms or DEFAULT_BEAT_MS))
         for shard in range(self._shards):
             outcome = self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
             if outcome == "alive":

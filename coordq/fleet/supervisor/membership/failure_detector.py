@@ -36,13 +36,13 @@ from coordq.fleet.supervisor.membership.member_list import (
     Member,
     MemberChange,
     WorkerHealth,
-    WorkerInfo,
     new_member,
 )
 from coordq.fleet.supervisor.membership.partition import DetectorState, Partition
 from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
 from coordq.fleet.supervisor.membership.quorum import OnMinority, QuorumStatus, must_stop
 from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker, TrackedWorkers
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.model import GossipEvent
@@ -314,10 +314,10 @@ class FailureDetector:
     def _update_lost_claims(self, name: str, info: WorkerInfo) -> None:
         """Records how many claims a worker has lost."""
         worker = self.workers.members.get(name)
-        if worker is not None and worker.member.lost_claims != info.lost_claims:
-            worker.member = replace(worker.member, lost_claims=info.lost_claims)
+        if worker is not None and worker.member.lost_claims != info.lost:
+            worker.member = replace(worker.member, lost_claims=info.lost)
         for partition in self.state.partitions.values():
-            partition.set_lost_claims(name, info.lost_claims)
+            partition.set_lost_claims(name, info.lost)
 
     # -- Handling workers that miss heartbeats -----------------------------------------------------
 

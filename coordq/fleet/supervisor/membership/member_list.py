@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import Any, Final, Literal
 
-from coordq.base.json_fields import JSONFields, parse_object, read_json
+from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int
 from coordq.engine.call import Argument, Call, paged
 from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
-from coordq.work.worker.agent_stats import whole_or_zero
+from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 
 LEASE_BEATS: Final = 5
 STATE_FIELD: Final = "*detector_state"
@@ -43,36 +43,8 @@ class WorkerHealth(StrEnum):
         return self not in {WorkerHealth.DEAD, WorkerHealth.PARTITIONED, WorkerHealth.CUT_OFF}
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerInfo:
-    """The fields of a worker's heartbeat status that the leader uses."""
-
-    zone: str = "-"
-    """The worker's failure domain: its zone if one is set, otherwise its host."""
-    beat_ms: int = DEFAULT_BEAT_MS
-    """The worker's heartbeat interval."""
-    lease_ms: int = DEFAULT_BEAT_MS * LEASE_BEATS
-    incarnation: int = 0
-    """How many times the worker has joined the fleet, or 0 if unknown."""
-    lost_claims: int = 0
-    """How many claims the worker has lost since it started."""
-
-
-def read_worker_info(info: bytes) -> WorkerInfo:
-    """Parses a worker's heartbeat status, using defaults for missing or invalid fields."""
-    facts = parse_object(info)
-    beat_ms = whole_or_zero(facts.get("beat_ms")) or DEFAULT_BEAT_MS
-    return WorkerInfo(
-        zone=_to_name(facts.get("zone")) or _to_name(facts.get("host")) or "-",
-        beat_ms=beat_ms,
-        lease_ms=whole_or_zero(facts.get("lease_ms")) or beat_ms * LEASE_BEATS,
-        incarnation=whole_or_zero(facts.get("incarnation")),
-        lost_claims=whole_or_zero(facts.get("lost")),
-    )
-
-
-def _to_name(value: Any) -> str:
-    return "-".join(str(value).split())[:100] if isinstance(value, str) else ""
+def _to_name(text: str) -> str:
+    return "-".join(text.split())[:100]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +55,7 @@ class Member(JSONFields):
 
     name: str
     zone: str
+    """The worker's failure domain: its zone if one is set, otherwise its host."""
     health: WorkerHealth
     since_ms: int
     """When the worker's health last changed, in milliseconds since 1970 on the Redis clock."""
@@ -109,17 +82,18 @@ class Member(JSONFields):
 
 def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -> Member:
     """Builds the `Member` record for a worker that joins or rejoins the fleet."""
+    beat_ms = info.beat_ms or DEFAULT_BEAT_MS
     return Member(
         name=name,
-        zone=info.zone,
+        zone=_to_name(info.zone) or _to_name(info.host) or "-",
         health=WorkerHealth.HEALTHY,
         since_ms=now_ms,
         last_beat_ms=last_beat_ms,
         joined_ms=now_ms,
-        beat_ms=info.beat_ms,
-        lease_ms=info.lease_ms,
+        beat_ms=beat_ms,
+        lease_ms=info.lease_ms or beat_ms * LEASE_BEATS,
         incarnation=info.incarnation,
-        lost_claims=info.lost_claims,
+        lost_claims=info.lost,
     )
 
 

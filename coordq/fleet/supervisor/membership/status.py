@@ -19,7 +19,6 @@ from coordq.fleet.supervisor.membership.member_list import (
     Member,
     MemberList,
     WorkerHealth,
-    WorkerInfo,
     new_member,
     read_beats,
     read_members,
@@ -29,6 +28,7 @@ from coordq.fleet.supervisor.membership.partition import Partition, read_detecto
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
 from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
 

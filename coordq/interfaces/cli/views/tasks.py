@@ -41,7 +41,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.options.spec import TaskSpec
-    from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
+    from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+    from coordq.work.tasks.queues.worker_info import WorkerView
 
 
 def state_cell(state: str) -> Cell:
@@ -363,14 +364,14 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
         Column("Worker", lambda worker: worker.name),
         Column("State", _worker_state),
         Column("Health", health, drop=3),
-        Column("Busy", lambda worker: worker.info.get("running", 0), right=True),
-        Column("Slots", lambda worker: worker.info.get("slots", 0), right=True, drop=2),
+        Column("Busy", lambda worker: worker.status.running, right=True),
+        Column("Slots", lambda worker: worker.status.slots, right=True, drop=2),
         Column("Overhead", overhead, right=True, drop=4),
-        Column("Children", lambda worker: len(worker.info.get("children", ())), right=True, drop=8),
+        Column("Children", lambda worker: len(worker.status.children), right=True, drop=8),
         Column("Heartbeat", _last_heartbeat, right=True, drop=7),
-        Column("Zone", lambda worker: one_line(str(worker.info.get("zone") or "-")), drop=6),
-        Column("Queues", lambda worker: _names(worker, "queues"), drop=1, truncate=True),
-        Column("Agents", lambda worker: _names(worker, "agents"), drop=5, truncate=True),
+        Column("Zone", lambda worker: one_line(worker.status.zone or "-"), drop=6),
+        Column("Queues", lambda worker: _names(worker.status.queues), drop=1, truncate=True),
+        Column("Agents", _agent_names, drop=5, truncate=True),
     )
 
 
@@ -379,14 +380,16 @@ def _last_heartbeat(worker: WorkerView) -> str:
 
 
 def _worker_state(worker: WorkerView) -> Cell:
-    state = str(worker.info.get("state", "running"))
+    state = worker.status.state
     return Cell(state, "green" if state == "running" else "yellow")
 
 
-def _names(worker: WorkerView, field: str) -> str:
-    entries = worker.info.get(field, ())
-    names = (entry.get("name", "?") if isinstance(entry, dict) else entry for entry in entries)
-    return one_line(",".join(map(str, names))) or "-"
+def _agent_names(worker: WorkerView) -> str:
+    return _names([agent.name for agent in worker.status.agents])
+
+
+def _names(names: list[str]) -> str:
+    return one_line(",".join(names)) or "-"
 
 
 def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:

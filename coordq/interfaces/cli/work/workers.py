@@ -21,7 +21,7 @@ def workers_list(cli: GlobalOptions) -> None:
     Overhead is the share of the time in which a slot held a task, but ran no handler. It is high
     for very short tasks, and says little about a worker that is nearly idle.
     """
-    from coordq.work.tasks.queues.calls import WorkerView
+    from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 
     workers = cli.client.workers.list()
     status = cli.client.fleet.status()
@@ -30,7 +30,12 @@ def workers_list(cli: GlobalOptions) -> None:
     # Add placeholder rows for workers that are cut off from Redis. They may still be running, but
     # they are missing from `workers.list()`.
     workers += [
-        WorkerView(worker.name, worker.silence_ms, {"state": "cut-off", "zone": worker.zone})
+        WorkerView(
+            worker.name,
+            worker.silence_ms,
+            {"state": "cut-off", "zone": worker.zone},
+            WorkerInfo(state="cut-off", zone=worker.zone),
+        )
         for worker in status.workers
         if worker.health == "cut-off" and worker.name not in listed
     ]

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_as
 from coordq.engine.call import Call
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import AgentInfo, WorkerInfo
 
 RESTART_S: Final = 600
 """How long a task waits for a worker with a particular code version to come back.
@@ -41,16 +41,20 @@ def add_deploy(release: str, agents: Iterable[str]) -> Call[bool]:
     return Call("history/add_deploy", 0, (short_hash(repr(sorted(agents)).encode()), release), bool)
 
 
-def list_code_versions() -> Call[list[WorkerView]]:
-    """Reads the recent code versions. Each is returned as a `WorkerView` with that version."""
+def list_code_versions() -> Call[list[WorkerInfo]]:
+    """Reads the recent code versions. Each is returned as a `WorkerInfo` with that version."""
     return Call("tasks/list_code_versions", 0, (), _read_versions)
 
 
-def _read_versions(reply: Any) -> list[WorkerView]:
+def _read_versions(reply: Any) -> list[WorkerInfo]:
     versions = []
     for text in reply:
         with suppress(*READ_ERRORS):
-            info = read_json(text)
-            check_shape(info["queues"], [str])
-            versions.append(WorkerView("", 0, info))
+            stored = read_json(text)
+            version = WorkerInfo(
+                code_version=check_shape(stored["code_version"], str),
+                queues=check_shape(stored["queues"], [str]),
+                agents=read_as(list[AgentInfo], stored["agents"]),
+            )
+            versions.append(version)
     return versions

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.json_fields import JSONFields, parse_object
+from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
-from coordq.base.untrusted_data import check_shape, valid_fields
+from coordq.base.untrusted_data import check_shape
 from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, paged
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import InvalidOption, RedisFull, UnrecognizedData
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.queues.worker_info import WorkerView
 
 LIMIT_MAX: Final = 2**53
 RESUME_SHARE: Final = 0.8
@@ -74,19 +77,6 @@ class Queue(JSONFields):
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerView:
-    """A live worker, as its heartbeats describe it."""
-
-    name: str
-    heartbeat_age_ms: int
-    info: dict[str, Any]
-
-    def to_json(self) -> dict[str, Any]:
-        """Returns the worker's name, its heartbeat age and the fields of `info` as one dict."""
-        return {"name": self.name, "heartbeat_age_ms": self.heartbeat_age_ms, **self.info}
-
-
-@dataclass(frozen=True, slots=True)
 class NamespaceStats(JSONFields):
     """Statistics of a namespace; summed over shards."""
 
@@ -103,15 +93,6 @@ class NamespaceStats(JSONFields):
     """The number of tasks held after a replay mismatch. Queues count them as scheduled."""
 
 
-_INFO_SHAPES: Final[dict[str, Any]] = {
-    **dict.fromkeys(("slots", "running", "concurrency", "processes", "succeeded", "failed"), int),
-    "parent_memory_bytes": int,
-    "started_ms": int,
-    "state": str,
-    "queues": [str],
-    "agents": list,
-    "children": [dict],
-}
 _COUNTERS: Final = (
     "ready",
     "scheduled",
@@ -245,12 +226,6 @@ def count_tasks(shard: int) -> Call[list[int]]:
     The counts are `running`, `due`, `dead_letters`, `ended` and `held`.
     """
     return Call("tasks/count_tasks", shard, (), list)
-
-
-def read_worker(name: str, beat_ms: bytes, info: bytes, now_ms: int) -> WorkerView:
-    """Parses a worker's heartbeat info, dropping invalid fields."""
-    age_ms = now_ms - int(min(now_ms, max(0, float(beat_ms))))
-    return WorkerView(name, age_ms, valid_fields(parse_object(info), _INFO_SHAPES))
 
 
 def merge_queues(parts: list[Queue]) -> Queue:

@@ -9,7 +9,7 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.calls.heartbeat import send_worker_command
 from coordq.work.tasks.queues._sync.stats import read_workers
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.worker_info import WorkerView
 
 
 class WorkersAPI(APIBase):

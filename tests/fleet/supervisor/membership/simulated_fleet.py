@@ -16,9 +16,9 @@ from coordq.fleet.supervisor.membership.member_list import (
     FleetPolicy,
     FleetSnapshot,
     Member,
-    WorkerInfo,
 )
 from coordq.fleet.supervisor.membership.partition import read_detector_state
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.model import GossipEvent
@@ -49,7 +49,13 @@ class SimulatedWorker:
         return 5 * self.beat_ms
 
     def info(self) -> WorkerInfo:
-        return WorkerInfo(self.zone, self.beat_ms, self.lease_ms, self.incarnation, self.lost)
+        return WorkerInfo(
+            zone=self.zone,
+            beat_ms=self.beat_ms,
+            lease_ms=self.lease_ms,
+            incarnation=self.incarnation,
+            lost=self.lost,
+        )
 
 
 @dataclass

@@ -13,17 +13,16 @@ from coordq.fleet.supervisor.membership.member_list import (
     Member,
     MemberChange,
     WorkerHealth,
-    WorkerInfo,
     forget_worker,
     new_member,
     read_heartbeats,
     read_member,
     read_members,
-    read_worker_info,
     set_fleet_policy,
     update_members,
 )
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -55,7 +54,9 @@ def test_all_heartbeats_are_read_and_requested_infos(shard: ShardClient) -> None
     sight = shard.run(read_heartbeats(1, wanted=["w2", "unheard-of"]))
 
     assert sorted(sight.beats) == ["w1", "w2"]
-    assert sight.worker_infos == {"w2": WorkerInfo("rack-2", 500, 2500, 2, 3)}
+    assert sight.worker_infos == {
+        "w2": WorkerInfo(zone="rack-2", beat_ms=500, lease_ms=2500, incarnation=2, lost=3)
+    }
     assert abs(sight.now_ms - shard.now_ms()) < 60_000
 
 
@@ -179,7 +180,7 @@ def test_unreadable_fields_are_ignored(shard: ShardClient) -> None:
 )
 def test_an_invalid_worker_info_gets_defaults(text: bytes) -> None:
     """Another version, or another program, may have written it."""
-    said = read_worker_info(text)
+    said = new_member("w", read_worker_info(text), now_ms=1, last_beat_ms=1)
 
     assert (said.beat_ms, said.lost_claims, said.zone) == (2000, 0, "-")
     assert said.lease_ms == 10_000

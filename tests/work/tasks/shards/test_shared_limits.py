@@ -129,7 +129,7 @@ def test_why_counts_the_tasks_before_it_on_all_shards(shards: ShardedNamespace) 
     """Each is the first of its own shard."""
     shards.client.limits.set("task:job", concurrency=1)
     *_, last = enqueue_in_order(shards, 0, 1, 2, 3)
-    shards[0].heartbeat(info=b'{"queues":["default"],"agents":[{"tasks":["job"]}]}')
+    shards[0].heartbeat(info=b'{"queues":["default"],"agents":[{"name":"a","tasks":["job"]}]}')
     shards.claim_all()
 
     assert "2 of the 3 tasks" in shards.client.tasks.why(last)

@@ -16,7 +16,8 @@ from coordq.engine.call import chunks
 from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.queues import calls
-from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+from coordq.work.tasks.queues.worker_info import WorkerView, read_worker
 
 PAGE: Final = 100
 _Row = tuple[str, list[bytes], int, bytes]
@@ -80,5 +81,6 @@ def read_workers(engine: Engine) -> list[WorkerView]:
         infos = engine.execute(0, "MGET", *(keys.worker(root, name) for name in names))
         for name, info in zip(names, infos, strict=True):
             if info is not None:
-                workers.append(calls.read_worker(name, beats[name], info, now_ms))
+                age_ms = now_ms - int(min(now_ms, max(0, float(beats[name]))))
+                workers.append(read_worker(name, age_ms, info))
     return workers

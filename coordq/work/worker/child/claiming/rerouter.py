@@ -25,8 +25,8 @@ from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 from coordq.work.tasks.stored_error import error_body
 from coordq.work.worker.child.running import outcomes
 
@@ -65,7 +65,7 @@ class Rerouter:
         self._version = version
         self._lock = asyncio.Lock()
         self._workers: Sequence[WorkerView] = ()
-        self._recent: Sequence[WorkerView] = ()
+        self._recent: Sequence[WorkerInfo] = ()
         self._valid_until = -math.inf
 
     async def register(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
@@ -103,7 +103,8 @@ class Rerouter:
         earlier_error = task.error or {}
         rounds = earlier_error.get("reroutes", 0)
         tried = sorted({*earlier_error.get("unreadable_by", ()), self._version})
-        untried = _untried(task, workers, tried) or _untried(task, recent, tried)
+        live = [worker.status for worker in workers]
+        untried = _untried(task, live, tried) or _untried(task, recent, tried)
         body: dict[str, Any] = read_json(error_body(error, error.code))
         # Even if all known code versions have been tried, do not fail the task while a worker is
         # still loading its code. That worker may have a version that can parse the arguments.
@@ -127,7 +128,7 @@ class Rerouter:
         delay_s = DELAYS_S[min(rounds, len(DELAYS_S) - 1)]
         return TaskOutcome("reroute", claim.id, claim.fence, dump_json(body), delay_s * 1000)
 
-    async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
+    async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerInfo]]:
         """Returns the workers that take new tasks, and the recently registered code versions.
 
         Concurrent calls share one request.
@@ -137,20 +138,17 @@ class Rerouter:
             if self._valid_until < asked_at:
                 began = clock.monotonic()
                 workers = await read_workers(self._engine)
-                self._workers = [
-                    worker for worker in workers if worker.info.get("state") != "draining"
-                ]
+                self._workers = [worker for worker in workers if worker.status.state != "draining"]
                 self._recent = await self._engine.run(list_code_versions())
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
         return self._workers, self._recent
 
 
-def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
+def _untried(task: Task, infos: Iterable[WorkerInfo], tried: Sequence[str]) -> list[str]:
     """Returns the code versions of the workers that could claim the task, except `tried`."""
     from coordq.work.explain.sentences import can_claim
 
-    reported = (worker.info.get("code_version") for worker in workers if can_claim(worker, task))
-    versions = {version for version in reported if isinstance(version, str) and version}
+    versions = {info.code_version for info in infos if info.code_version and can_claim(info, task)}
     return [version for version in sorted(versions) if version not in tried]
 
 
@@ -160,8 +158,8 @@ def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
     # that yet.
     own_name = (task.worker or "").partition("/")[0]
     for worker in workers:
-        is_loading = worker.name != own_name and worker.info.get("code_version") == ""
-        queues = worker.info.get("queues")
+        is_loading = worker.name != own_name and worker.status.code_version == ""
+        queues = worker.status.queues
         if is_loading and (not queues or task.queue in queues):
             return True
     return False
