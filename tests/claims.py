@@ -10,7 +10,7 @@ from typing import Any
 from coordq.base.ids import new_id
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.progress import Progress
@@ -82,8 +82,8 @@ class RecordingReporter:
     def __init__(self) -> None:
         self.reports: list[Any] = []
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
         self.reports.append((claim.id, progress))
 
-    def log(self, claim: Any, line: str, /) -> None:
+    def log(self, claim: ClaimLike, line: str, /) -> None:
         self.reports.append((claim.id, line))

@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 from coordq.errors import CoordqError
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim, MessageLike
     from coordq.base.subprocesses import SubprocessOwner
 
 task_namespace: Final[ContextVar[str | None]] = ContextVar("task_namespace", default=None)
@@ -63,7 +64,7 @@ blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]
 
 The worker uses it to add a thread to its pool while a sync handler is blocked.
 """
-current_claims: Final[ContextVar[Sequence[Any]]] = ContextVar("coordq_claims", default=())
+current_claims: Final[ContextVar[Sequence[CurrentClaim]]] = ContextVar("coordq_claims", default=())
 """The claims of the handler that runs in this context. Only a batch has more than one."""
 FOLLOWING: Final = "following a task"
 """The kind of wait that is recorded while a handler streams another task's progress or output.
@@ -71,7 +72,7 @@ FOLLOWING: Final = "following a task"
 The handler may stop reading at any time, so deadlock detection does not assume that it will wait
 until the other task ends.
 """
-WaitObserver = Callable[[Any, int, str], object]
+WaitObserver = Callable[["CurrentClaim", int, str], object]
 """A callback for a handler's waits, called as `observer(claim, change, queue)`.
 
 `change` is 1 when a wait begins and -1 when it ends. `queue` names the full queue that the handler
@@ -79,7 +80,7 @@ waits for, or is "".
 """
 wait_observer: Final[ContextVar[WaitObserver | None]] = ContextVar("wait_observer", default=None)
 """The callback that notifies the worker of a handler's wait. It runs in the waiting thread."""
-memory_wait_observer: Final[ContextVar[Callable[[Any, float], bool] | None]] = ContextVar(
+memory_wait_observer: Final[ContextVar[Callable[[CurrentClaim, float], bool] | None]] = ContextVar(
     "memory_wait_observer", default=None
 )
 """The callback that notifies the worker when a handler waits because Redis is out of memory.
@@ -96,7 +97,7 @@ def owner_of_caller() -> SubprocessOwner | None:
         return thread_owners.get(threading.current_thread())
 
 
-def claims_of_caller() -> Sequence[Any]:
+def claims_of_caller() -> Sequence[CurrentClaim]:
     """Returns the current claims or, in a thread pool, the claims of the submitting handler."""
     owner = None if is_from_plain_thread.get() else current_owner.get(None)
     return current_claims.get() or (owner.claims if owner else ())
@@ -120,12 +121,12 @@ def inherit_variables() -> None:
             variable.set(value)
 
 
-def current_message_claim() -> Any:
-    """Returns the claim of the listener that runs in this context, or None outside listeners."""
-    return next((claim for claim in current_claims.get() if hasattr(claim, "message")), None)
+def current_message() -> MessageLike | None:
+    """Returns the message of the listener that runs in this context, or None outside listeners."""
+    return next((claim.message for claim in current_claims.get() if claim.message), None)
 
 
-def current_task_claim(namespace: str) -> Any:
+def current_task_claim(namespace: str) -> CurrentClaim | None:
     """Returns the claim of the calling task if the task belongs to `namespace`.
 
     Returns None outside a task, in a listener, and in a batch of several tasks.
@@ -133,7 +134,7 @@ def current_task_claim(namespace: str) -> Any:
     own_namespace = task_namespace.get()
     served = {own_namespace} if own_namespace else served_namespaces
     claims = current_claims.get()
-    if len(claims) != 1 or hasattr(claims[0], "message"):
+    if len(claims) != 1 or claims[0].message is not None:
         return None
     return claims[0] if not served or namespace in served else None
 
@@ -148,7 +149,7 @@ def report_waits_to(observer: WaitObserver) -> None:
 
     loop = get_running_loop()
 
-    def report(claim: Any, change: int, queue: str) -> None:
+    def report(claim: CurrentClaim, change: int, queue: str) -> None:
         with suppress(RuntimeError):  # Drop the report if the event loop has already closed.
             loop.call_soon_threadsafe(observer, claim, change, queue, context=context)
 

@@ -28,7 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from coordq.base import clock, settings
@@ -46,6 +46,9 @@ from coordq.base.handler_state import (
 )
 from coordq.base.import_hooks import when_imported
 from coordq.base.process_table import ProcessEntry, in_session, signal_each, with_descendants
+
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
 
 VARIABLE: Final = "_COORDQ_OWNER"
 TERM_S: Final = 1.0
@@ -170,7 +173,7 @@ class SubprocessOwner:
 
     Each process that the step starts is also added to that outer owner.
     """
-    claims: Sequence[Any] = ()
+    claims: Sequence[CurrentClaim] = ()
     """The attempt's claims, which let code in a thread pool determine the current tenant."""
     has_started_any = False
     has_ended_any = False

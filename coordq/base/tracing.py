@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from urllib.parse import parse_qsl, urlencode
 
 from coordq.base.handler_state import current_claims
 from coordq.base.names import TRACEPARENT
 
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
+
+ClaimT = TypeVar("ClaimT", bound="CurrentClaim")
 NoteResult = Callable[[Any], None]
 _NO_SPAN: Final[AbstractContextManager[NoteResult]] = nullcontext(lambda _: None)
 _NO_CONTEXT: Final[Mapping[str, str]] = {}
@@ -35,7 +39,7 @@ class Tracer(Protocol):
     def routing(self) -> AbstractContextManager[NoteResult]: ...
     def step(self, call: Any) -> AbstractContextManager[object]: ...
     async def process(
-        self, claim: Any, agent: str, run: Callable[[Any], Awaitable[Any]]
+        self, claim: ClaimT, agent: str, run: Callable[[ClaimT], Awaitable[Any]]
     ) -> Any: ...
     def flush(self) -> None: ...
 
@@ -92,17 +96,17 @@ def _handlers_context() -> Mapping[str, str]:
     return context_of(claims[0]) if len(claims) == 1 else _NO_CONTEXT
 
 
-def headers_of(claim: Any) -> Mapping[str, str]:
+def headers_of(claim: CurrentClaim) -> Mapping[str, str]:
     """Returns the headers of a claimed task or message, for trace propagators to read."""
-    message = getattr(claim, "message", None)
+    message = claim.message
     if message is None:
-        return getattr(claim.spec, "headers", None) or _NO_CONTEXT
+        return claim.spec.headers
     if not message.trace and not message.trace_headers:
         return _NO_CONTEXT
     return {"traceparent": message.trace, **dict(parse_qsl(message.trace_headers))}
 
 
-def context_of(claim: Any) -> Mapping[str, str]:
+def context_of(claim: CurrentClaim) -> Mapping[str, str]:
     """Returns the W3C baggage of a task or message, and its trace context if that is valid."""
     headers = headers_of(claim)
     if not headers:

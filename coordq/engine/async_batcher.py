@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Hashable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
@@ -21,6 +21,9 @@ from coordq.engine.call import PAGE, PAGE_BYTES, BatchCalls
 from coordq.engine.deadline import Deadline
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.errors import RedisUnreachable
+
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -40,7 +43,7 @@ class AsyncBatcher(Generic[T, R]):
         self._calls = calls
         self._lanes: dict[Hashable, deque[_Entry[T, R]]] = {}
         self._senders = BackgroundTasks()
-        self._claims: list[Any] = []
+        self._claims: list[CurrentClaim] = []
         """The claims of the task handlers whose items are waiting to be sent.
 
         The engine reads `current_claims` to tell whether a call comes from a handler. Batches are
@@ -63,7 +66,7 @@ class AsyncBatcher(Generic[T, R]):
             pending.append(entry)
         return future
 
-    def _forget_claim(self, claim: Any, _future: asyncio.Future[R]) -> None:
+    def _forget_claim(self, claim: CurrentClaim, _future: asyncio.Future[R]) -> None:
         self._claims.remove(claim)
 
     async def _send_lane(self, lane: Hashable, pending: deque[_Entry[T, R]]) -> None:

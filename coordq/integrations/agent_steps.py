@@ -22,7 +22,7 @@ from pydantic import BaseModel
 from coordq.base import clock
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
-from coordq.base.handler_state import current_message_claim
+from coordq.base.handler_state import current_message
 from coordq.base.names import KEY_MAX
 from coordq.base.terminal import printable
 from coordq.base.wording import warn_once
@@ -153,7 +153,7 @@ def parallel_runs_error(
 
 def warn_if_in_listener(agent: str) -> None:
     """Logs a warning if the agent runs in a listener, where its calls are not durable."""
-    if current_message_claim():
+    if current_message():
         warn_once(
             _log,
             f"the agent {agent} runs in a listener, which has no steps, so each delivery of the "

@@ -17,6 +17,7 @@ from coordq.base import settings, tracing
 from coordq.base.json_fields import parse_object
 from coordq.errors import missing_extra
 from coordq.work.process import logs
+from coordq.work.tasks.calls.claim import is_message_claim
 from coordq.work.tasks.control_exceptions import RateLimited, Snooze
 from coordq.work.tasks.stored_error import error_fields, stored_message
 
@@ -29,6 +30,7 @@ except ImportError as missing:
     raise missing_extra("Traces need the package opentelemetry-api", "otel") from missing
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
     from coordq.fleet.routing.model import RouteDecision
     from coordq.work.handlers.replay.steps.steps import StepCall
     from coordq.work.tasks.calls.finish import TaskOutcome
@@ -169,10 +171,13 @@ class SpanMaker:
                 span.set_attributes(_step_attributes(call) | {"coordq.outcome": outcome})
 
     async def process(
-        self, claim: Any, agent: str, run: Callable[[Any], Awaitable[TaskOutcome | None]]
+        self,
+        claim: tracing.ClaimT,
+        agent: str,
+        run: Callable[[tracing.ClaimT], Awaitable[TaskOutcome | None]],
     ) -> TaskOutcome | None:
         """Runs a task or listener in a consumer span, whose parent is the sender's span."""
-        task = None if hasattr(claim, "message") else claim.name
+        task = claim.name if claim.message is None else None
         name, attributes = _messaging("process", "process", claim.queue, task)
         with _continuing(claim):
             sender = trace.get_current_span().get_span_context()
@@ -196,7 +201,7 @@ class SpanMaker:
 
 
 @contextmanager
-def _continuing(claim: Any) -> Iterator[None]:
+def _continuing(claim: CurrentClaim) -> Iterator[None]:
     """Runs the block in the trace context (parent span and baggage) of a task or message."""
     headers = tracing.headers_of(claim)
     # Start from an empty trace context, because the current one may hold an unrelated span.
@@ -233,7 +238,7 @@ def _messaging(
     return f"{kind} {destination}", attributes
 
 
-def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
+def _run_attributes(claim: CurrentClaim, agent: str) -> dict[str, Any]:
 
     attributes = {
         "messaging.message.id": claim.id,
@@ -244,8 +249,8 @@ def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
         "coordq.flow.id": claim.spec.flow,
         "coordq.tenant": claim.spec.tenant,
     }
-    if hasattr(claim, "message"):  # Only a listener's claim has a message.
-        attributes["messaging.consumer.group.name"] = claim.entry.received.group
+    if is_message_claim(claim):
+        attributes["messaging.consumer.group.name"] = claim.group
         attributes["messaging.message.conversation_id"] = claim.message.correlation_id
     return {name: value for name, value in attributes.items() if value}
 

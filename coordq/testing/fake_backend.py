@@ -24,6 +24,7 @@ from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import RateLimited, Snooze
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
 from coordq.work.tasks.journal.parsed import ParsedJournal
@@ -81,14 +82,14 @@ class FakeBackend:
                 error.add_note(f"FakeContext has tried step {step_id} {POSTPONEMENTS_MAX} times.")
                 raise mark_final(error) from None
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
         self.reports.append(progress)
 
-    def log(self, claim: Any, line: str, /) -> None:
+    def log(self, claim: ClaimLike, line: str, /) -> None:
         self.logs.append(line)
 
     async def checkpoint(
-        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+        self, claim: Claim, label: WriteLabel, body: bytes, entries: int | None, /
     ) -> None:
         entries = len(self._entries) if entries is None else entries
         self._saved = replace(read_saved_state({"state": body}), entries=entries)
@@ -96,16 +97,16 @@ class FakeBackend:
     def note_journal_read(self) -> None:
         """Does nothing, because a FakeContext need not know when the journal has been replayed."""
 
-    async def end_hold(self, claim: Any, /) -> None:
+    async def end_hold(self, claim: Claim, /) -> None:
         pass
 
-    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+    async def store_blob(self, claim: Claim, body: bytes, what: str, /) -> bytes:
         return body
 
     async def load_blob(self, text: bytes, /) -> bytes:
         return text
 
-    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+    async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         for entry in entries:
             self._entries.append(replace(entry, number=len(self._entries) + 1))
             if entry.kind == STEP and entry.status == SUCCEEDED:
@@ -118,19 +119,19 @@ class FakeBackend:
     def permits(self) -> None:
         """Always None, since a FakeContext has no limits."""
 
-    def extend_timeout(self, claim: Any, seconds: float, /) -> None:
+    def extend_timeout(self, claim: Claim, seconds: float, /) -> None:
         pass
 
-    async def check_budget(self, claim: Any, what: str, /) -> None:
+    async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Does nothing, since a FakeContext has no budget."""
 
     async def wait_for_chunk_batch(self) -> None:
         pass
 
-    async def check_room_for_chunk(self, claim: Any, /) -> None:
+    async def check_room_for_chunk(self, claim: Claim, /) -> None:
         pass
 
-    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
         for chunk in page:
             self._store_chunk(*chunk)
 
@@ -147,16 +148,16 @@ class FakeBackend:
             self._chunks[step, index] = chunk
             self.emitted.append(read_json(chunk))
 
-    def stop(self, claim: Any, reason: str, /) -> None:
+    def stop(self, claim: Claim, reason: str, /) -> None:
         """Does nothing, since the task of a FakeContext is never cancelled."""
 
-    def may_cache(self, claim: Any, wait_s: float, /) -> bool:
+    def may_cache(self, claim: Claim, wait_s: float, /) -> bool:
         return False
 
-    async def wait_in_cache(self, claim: Any, /) -> bool:
+    async def wait_in_cache(self, claim: Claim, /) -> bool:
         return False
 
-    def cancel_branches(self, claim: Any, /) -> None:
+    def cancel_branches(self, claim: Claim, /) -> None:
         if self.main_task is not None and self.main_task is not running_task():
             self.main_task.cancel()
             self.main_task = None
@@ -179,7 +180,7 @@ class FakeBackend:
         return await asyncio.wrap_future(outcome)
 
     async def spawn(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+        self, claim: Claim, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         name = child.task
         args = dict(child.args or {})
@@ -193,21 +194,21 @@ class FakeBackend:
         await self.append(claim, label, [replace(entry, body=body)])
         return task_id
 
-    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+    async def after_spawn(self, claim: Claim, child: SpawnRequest, task_id: str, /) -> None:
         """Does nothing, since no task was stored."""
 
-    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+    async def prepare_spawn(self, claim: Claim, child: SpawnRequest, /) -> SpawnRequest:
         return child
 
-    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+    async def spawn_many(self, claim: Claim, writes: Sequence[SpawnWrite], /) -> list[str]:
         return []  # This backend does not batch, so each child goes through `spawn`.
 
-    async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
+    async def add_tasks(self, claim: Claim, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
         raise Refused(
             "A FakeContext has no flow: use a worker.", code="no-durable-context", what="add_tasks"
         )
 
-    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+    async def keep_tasks(self, claim: Claim, ids: Sequence[str], /) -> None:
         """Does nothing, since the task results that a test supplies never expire."""
 
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:

@@ -30,13 +30,15 @@ from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.handlers.replay.steps.steps import StepCall, Steps, set_temporarily
 from coordq.work.handlers.replay.waits.waits import Approval, Winner
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
 from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.progress import Progress
 
-_claim_of_caller: Final[ContextVar[Claim | None]] = ContextVar("coordq_fake_claim", default=None)
+_claim_of_caller: Final[ContextVar[ClaimLike | None]] = ContextVar(
+    "coordq_fake_claim", default=None
+)
 """The claim of the calling run.
 
 A FakeContext is reused when its handler is replayed, but each run has its own claim.
@@ -208,7 +210,7 @@ class FakeContext(Context[Any]):
                 return result
 
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
-        _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
+        _claim_of_caller.set(self._claim)
         try:
             with LoopWatch(), self._as_current():
                 result = await call()

@@ -28,7 +28,14 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.agent_search import imported_agents
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.calls.claim import Claim, ClaimRequest, can_serve, claim, join_routes
+from coordq.work.tasks.calls.claim import (
+    Claim,
+    ClaimLike,
+    ClaimRequest,
+    can_serve,
+    claim,
+    join_routes,
+)
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome, finish
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.control_exceptions import Retry
@@ -139,7 +146,7 @@ class InlineWorker:
         self._reporter = ProgressReporter(self._engine, asyncio.get_running_loop())
         self._executors: dict[Agent, Executor] = {}
         self._cleanup = AsyncExitStack()
-        self._errors: dict[str, tuple[Claim, BaseException]] = {}
+        self._errors: dict[str, tuple[ClaimLike, BaseException]] = {}
         """Maps the ID of each task whose latest run failed to its claim and exception."""
         self._unknown_routes: set[str] = set()
         self._runs = 0
@@ -359,7 +366,7 @@ class InlineWorker:
             self._cleanup.push_async_callback(executor.close)
         return executor
 
-    def _on_failure(self, failed: Claim, outcome: TaskOutcome, error: BaseException) -> None:
+    def _on_failure(self, failed: ClaimLike, outcome: TaskOutcome, error: BaseException) -> None:
         asks_for_retry = isinstance(error, Retry) and outcome.kind == "retry"
         if not asks_for_retry:
             self._errors[failed.id] = failed, error

@@ -12,7 +12,7 @@ import pytest
 from coordq import Context
 from coordq.base.ids import new_id
 from coordq.base.module_paths import APP
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.progress import Progress
 from coordq.work.worker.child.startup.loader import builtin_workers, load
@@ -24,10 +24,10 @@ class LogRecorder:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
         """Ignore progress."""
 
-    def log(self, _claim: Any, line: str, /) -> None:
+    def log(self, _claim: ClaimLike, line: str, /) -> None:
         """Keep the line."""
         self.lines.append(line)
 

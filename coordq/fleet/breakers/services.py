@@ -16,6 +16,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.fleet.breakers.api import AsyncBreakersAPI
 from coordq.work.handlers.handler import HandlerTable
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.child.running.task_runner import TaskExecutorProtocol
 
@@ -49,7 +50,7 @@ class BreakerReporter:
         """The breaker name for each handler whose agent has a circuit breaker."""
         self._reports = BackgroundTasks()
 
-    async def run(self, claim: Any, /) -> TaskOutcome | None:
+    async def run(self, claim: ClaimLike, /) -> TaskOutcome | None:
         """Runs a claim with the wrapped executor, and reports the outcome to the breaker."""
         subject = self._subjects.get(self._handlers.key_of(claim))
         if subject is None:
@@ -68,7 +69,7 @@ class BreakerReporter:
         """Forwards a cancellation to the wrapped executor."""
         return self._executor.cancel(claim_key, reason)
 
-    async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
+    async def refuse(self, claim: Claim, error: CoordqError, /) -> TaskOutcome:
         """Fails a task whose arguments cannot be loaded, or whose result cannot be stored.
 
         This is not reported to the circuit breaker, because the handler did not fail.

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from coordq.base import metrics
 from coordq.base.clock import monotonic
-from coordq.base.handler_state import current_message_claim, waiting
+from coordq.base.handler_state import current_message, waiting
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, SMALL_PAGE, blocking, chunks
@@ -233,8 +233,8 @@ def _is_feedback_loop(channels: set[str]) -> bool:
     A is full, waiting for room could deadlock, because A's listeners may be waiting for room in B.
     The same holds for a listener that publishes to its own channel.
     """
-    claim = current_message_claim()
-    return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
+    message = current_message()
+    return message is not None and not channels.isdisjoint(channels_passed(message))
 
 
 async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
@@ -243,11 +243,11 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
     For example, this listener consumes A and waits for room in B, while the listeners of B wait for
     room in A.
     """
-    claim = current_message_claim()
-    if claim is None:
+    message = current_message()
+    if message is None:
         return False
     try:
-        return await engine.run(find_channel_cycle(claim.message.channel, channel))
+        return await engine.run(find_channel_cycle(message.channel, channel))
     except (Refused, RedisUnreachable):
         return False  # The check is best effort, so assume that there is no deadlock.
 

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar, overload
 
 from pydantic_core import to_jsonable_python
 
-from coordq.base.handler_state import current_message_claim, owner_of_caller, served_namespaces
+from coordq.base.handler_state import current_message, owner_of_caller, served_namespaces
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, ToolDecision
@@ -130,7 +130,7 @@ class _Tool:
         if ctx := find_task_context():
             return Block(ctx, ModelOptions(limits=(), emit=False, cost=None, events=False))
         has_lost_its_task = owner_of_caller() is not None and find_context() is None
-        is_in_worker = served_namespaces or current_message_claim()
+        is_in_worker = served_namespaces or current_message()
         if has_lost_its_task or (self.needs_approval and is_in_worker):
             raise agent_steps.unsupported(
                 f"Calling {self.wrapper.__name__!r} in a worker, but outside a running task,",

@@ -21,6 +21,7 @@ from coordq.work.explain.wait_graph import TASKS_MAX, WaitGraphReader
 from coordq.work.limits.calls import get_limits
 from coordq.work.limits.model import LIMITS_SHARD, encode_limit_name
 from coordq.work.limits.step_calls import get_waiting_steps
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.calls.question_cycle import HeldResource
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.stats import read_workers
@@ -35,7 +36,7 @@ class StuckWaitReader(WaitGraphReader):
         stuck: The claims of the process's stuck tasks and messages.
     """
 
-    def __init__(self, engine: AsyncEngine, since_ms: int, stuck: Sequence[Any]) -> None:
+    def __init__(self, engine: AsyncEngine, since_ms: int, stuck: Sequence[ClaimLike]) -> None:
         super().__init__(engine, since_ms)
         self._stuck: dict[str, tuple[str, ...]] = {}
         """Maps each stuck run (a handler that could not be cancelled) to the IDs it waits for.
@@ -48,16 +49,16 @@ class StuckWaitReader(WaitGraphReader):
         for claim in stuck:
             # Generate an ID to represent a message in the wait graph. The graph accepts only IDs in
             # coordq's format, and a message's own ID can be any string.
-            node = new_id(0) if _is_message(claim) else claim.id
+            node = claim.id if isinstance(claim, Claim) else new_id(0)
             self._stuck[node] = (node,)
-            for resource in claim.holds() if _is_message(claim) else ():
+            for resource in () if isinstance(claim, Claim) else claim.holds():
                 self._holders.setdefault(resource, []).append(node)
 
-    async def is_any_blocked(self, claims: Collection[Any]) -> bool:
+    async def is_any_blocked(self, claims: Collection[ClaimLike]) -> bool:
         """Returns whether a claimed task or message waits for a handler that cannot be stopped."""
         awaited: set[str] = set()
         for claim in claims:
-            if _is_message(claim):
+            if not isinstance(claim, Claim):
                 needs = await self._handler_needs(claim.key)
                 awaited.update(other for need in needs for other in need.ids)
             elif await self._handler_needs(claim.id) or await self._step_needs(claim.id):
@@ -137,7 +138,3 @@ class StuckWaitReader(WaitGraphReader):
             if resource.name in needed and is_of_kind and len(holders) >= resource.limit:
                 awaited += holders
         return awaited
-
-
-def _is_message(claim: Any) -> bool:
-    return hasattr(claim, "message")

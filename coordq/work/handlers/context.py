@@ -56,7 +56,7 @@ from coordq.errors import (
 )
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
-from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProtocol, SpawnRequest
+from coordq.work.handlers.context_protocols import ContextBackendProtocol, SpawnRequest
 from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
@@ -72,6 +72,7 @@ from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks import end_notices
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.builtin_names import PLAN
@@ -138,18 +139,18 @@ def waiting_method(wait: Suspended) -> str:
 class ReporterProtocol(Protocol):
     """Receives progress and log lines from handlers. Must be thread-safe and must not block."""
 
-    def progress(self, claim: Any, progress: Progress, /) -> None: ...
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None: ...
 
-    def log(self, claim: Any, line: str, /) -> None: ...
+    def log(self, claim: ClaimLike, line: str, /) -> None: ...
 
 
 class NullReporter:
     """A reporter that does nothing: for handlers that are called outside a worker."""
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
         """Ignores the progress."""
 
-    def log(self, claim: Any, line: str, /) -> None:
+    def log(self, claim: ClaimLike, line: str, /) -> None:
         """Ignores the line."""
 
 
@@ -217,7 +218,7 @@ class Context(Generic[ClientT]):
         max_attempts: int = 0,
         handler: Handler | None = None,
         main_task: object = None,
-        on_spend: Callable[[Any, float], None] | None = None,
+        on_spend: Callable[[Claim, float], None] | None = None,
         draining: asyncio.Event | None = None,
     ) -> None:
         self.agent = agent
@@ -309,7 +310,7 @@ class Context(Generic[ClientT]):
     @property
     def headers(self) -> Mapping[str, str]:
         """The headers that the producer sent with the task, such as a trace context."""
-        headers: Mapping[str, str] = getattr(self._claim.spec, "headers", None) or _NO_HEADERS
+        headers = self._claim.spec.headers or _NO_HEADERS
         if end_notices.HEADER not in headers:
             return headers
         # Hide the internal header for this task's `on_end` hooks. A handler may copy `ctx.headers`
@@ -319,7 +320,7 @@ class Context(Generic[ClientT]):
     @property
     def scheduled_time(self) -> datetime | None:
         """The time for which a schedule created this task, or None if it was started manually."""
-        ms = getattr(self._claim.spec, "occurrence_ms", 0)
+        ms = self._claim.spec.occurrence_ms
         return datetime.fromtimestamp(ms / 1000, UTC) if ms else None
 
     @property
@@ -365,7 +366,7 @@ class Context(Generic[ClientT]):
         In a listener it is the tenant of the handler that sent the message. In a batch it is None
         unless all tasks have the same tenant.
         """
-        tenants = {getattr(task._claim.spec, "tenant", "") for task in self.tasks}  # noqa: SLF001
+        tenants = {task._claim.spec.tenant for task in self.tasks}  # noqa: SLF001
         return (tenants.pop() or None) if len(tenants) == 1 else None
 
     @property
@@ -483,9 +484,9 @@ class Context(Generic[ClientT]):
             self.spent = check_units("spend", (self.spent or 0.0) + units)
             if step := self._step:
                 step.scope.run.steps.note_spending(step, units)
-            if self._on_spend is not None:
+            if self._on_spend is not None and isinstance(self._claim, Claim):
                 self._on_spend(self._claim, self.spent)
-        budget = getattr(self._claim.spec, "budget", None)
+        budget = self._claim.spec.budget
         if budget is not None and self._step is None and self.spent - units >= budget:
             warn_once(
                 _log,
@@ -514,7 +515,8 @@ class Context(Generic[ClientT]):
         """The JSON value last saved with `checkpoint` in any run, or None if there is none."""
         checkpoints = self._checkpoints()
         checkpoints.state_was_read = True
-        if getattr(self._claim, "dry_replay", None) and (replay := self._create_run().dry_replay):
+        is_dry_replay = isinstance(self._claim, Claim) and self._claim.dry_replay
+        if is_dry_replay and (replay := self._create_run().dry_replay):
             replay.after_checkpoint_was_read()
         return checkpoints.state
 
@@ -1056,7 +1058,7 @@ class Context(Generic[ClientT]):
     @property
     def message(self) -> Any:
         """The `coordq.fleet.bus.model.Message` being handled, or None in a task."""
-        return getattr(self._claim, "message", None)
+        return self._claim.message
 
     @property
     def session(self) -> Any:
@@ -1065,7 +1067,7 @@ class Context(Generic[ClientT]):
         If the listener runs again, its turns are deduplicated as in `publish`. Raises
         CoordqError outside a session.
         """
-        speaker = getattr(self._claim, "session_speaker", None)
+        speaker = None if isinstance(self._claim, Claim) else self._claim.session_speaker
         if speaker is None:
             raise CoordqError(
                 "The message belongs to no session; use client.sessions.get(id, agent=...)."
@@ -1090,9 +1092,9 @@ class Context(Generic[ClientT]):
             InvalidInput: The message does not expect a reply (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
-        if self.message is None:
+        claim = self._claim
+        if isinstance(claim, Claim):
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
-        claim: Any = self._claim
         how = "last" if last else "part"
         if not self._asynchronous and not self._is_around_sync_handler():
             return self._any_client.engine.run(claim.reply(body, how))
@@ -1148,8 +1150,8 @@ class Context(Generic[ClientT]):
             body = plain_body(body)
             content = body, options.get("kind"), options.get("schema")
             message_id = self._message_id(topic, key, content)
-            claim: Any = self._claim
-            owner = claim.id if self.message is None else claim.note_published(message_id)
+            claim = self._claim
+            owner = claim.id if isinstance(claim, Claim) else claim.note_published(message_id)
             envelope |= {"id": message_id, "once": NonceOwner(owner)}
             # Set the publication time explicitly, because it cannot be read from this message's ID.
             # The ID has the older timestamp of the task or message that is being handled.
@@ -1222,8 +1224,8 @@ class Context(Generic[ClientT]):
 
     def _origin(self) -> dict[str, str]:
         """Returns the causation, correlation, tenant and trace fields of an outgoing message."""
-        claim: Any = self._claim
-        message = self.message
+        claim = self._claim
+        message = claim.message
         correlation = claim.spec.flow if message is None else message.correlation_id
         # A message normally continues the trace of the current span. But in a batch, the current
         # span may belong to another task. In that case, use the trace context stored with this
@@ -1244,7 +1246,8 @@ class Context(Generic[ClientT]):
         position = (
             f"={key}" if key else checkpoints.next_message(str(topic), content, self._enclosing)
         )
-        listener = self._in_this_round(getattr(self._claim, "handled_by", ""))
+        handled_by = "" if isinstance(self._claim, Claim) else self._claim.handled_by
+        listener = self._in_this_round(handled_by)
         seed = f"{listener}\0{position}"
         message_id: str = self._any_client.bus.derive_id(topic, self._claim.id, seed)
         return message_id
@@ -1275,7 +1278,7 @@ class Context(Generic[ClientT]):
 
     def _in_this_round(self, key: str) -> str:
         """Makes a key unique to the task's current round. Each `continue_as_new` starts a round."""
-        journal = getattr(self._claim, "journal", None)
+        journal = self._claim.journal
         return f"{key}:{journal.round}" if journal and journal.round else key
 
     def _refuse_inside_step(self, method: str) -> None:
@@ -1301,7 +1304,7 @@ class Context(Generic[ClientT]):
             with _CREATING:
                 if self._saved is None:
                     self._branches = WeakSet()
-                    self._saved = Checkpoints(getattr(self._claim, "saved_state", None))
+                    self._saved = Checkpoints(self._claim.saved_state)
         return self._saved
 
     def _checkpoints(self) -> Checkpoints:
@@ -1408,6 +1411,7 @@ class Context(Generic[ClientT]):
             from coordq.work.handlers.replay.run import DurableRun
 
             assert self._backend is not None
+            assert isinstance(self._claim, Claim)  # A listener has no backend.
             checkpoints = self._load_checkpoints()
             with _CREATING:
                 self._run = self._run or DurableRun(

@@ -1,7 +1,7 @@
 """The interfaces through which a `Context` reaches the runtime that executes its handler.
 
 A worker's executor implements these protocols with Redis, and `coordq.testing.FakeContext`
-implements them in memory. A claim is a worker's right to run one task, or to handle one message.
+implements them in memory. A claim is a worker's right to run one task.
 """
 
 from __future__ import annotations
@@ -16,33 +16,13 @@ if TYPE_CHECKING:
     from asyncio import Future
 
     from coordq.work.limits.step_calls import Pause, StepRequest, StepWait
+    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.calls.enqueue import TaskRequest
     from coordq.work.tasks.enqueue_hooks import HookedCall
     from coordq.work.tasks.journal.model import Entry, WriteLabel
     from coordq.work.tasks.output.model import Chunk
 
 T = TypeVar("T")
-
-
-class ClaimLike(Protocol):
-    """The fields of a claim that a context reads."""
-
-    @property
-    def id(self) -> str: ...
-    @property
-    def fence(self) -> int: ...
-    @property
-    def attempt(self) -> int: ...
-    @property
-    def queue(self) -> str: ...
-    @property
-    def name(self) -> str: ...
-    @property
-    def spec(self) -> Any: ...
-    @property
-    def args(self) -> bytes: ...
-    @property
-    def key(self) -> str: ...
 
 
 class PermitsProtocol(Protocol):
@@ -56,7 +36,7 @@ class PermitsProtocol(Protocol):
         """
 
     def give_back(
-        self, claim: Any, request: StepRequest, spent: Mapping[str, float], pause: Pause, /
+        self, claim: Claim, request: StepRequest, spent: Mapping[str, float], pause: Pause, /
     ) -> Future[None]:
         """Releases a permit. `spent` maps limiters to actual usage, which replaces the estimate."""
 
@@ -81,82 +61,82 @@ class ContextBackendProtocol(Protocol):
     def permits(self) -> PermitsProtocol | None:
         """The source of step permits, or None if step limits are not enforced."""
 
-    def extend_timeout(self, claim: Any, seconds: float, /) -> None:
+    def extend_timeout(self, claim: Claim, seconds: float, /) -> None:
         """Extends the run's timeout by the time that its steps have waited for limits."""
 
-    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+    async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
 
     async def checkpoint(
-        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+        self, claim: Claim, label: WriteLabel, body: bytes, entries: int | None, /
     ) -> None:
         """Saves a checkpoint that covers the first `entries` journal entries, or all if None."""
 
     def note_journal_read(self) -> None:
         """Records that the handler of a held task has replayed its whole journal."""
 
-    async def end_hold(self, claim: Any, /) -> None:
+    async def end_hold(self, claim: Claim, /) -> None:
         """Clears a task's held status, because the current code matches its journal."""
 
-    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+    async def store_blob(self, claim: Claim, body: bytes, what: str, /) -> bytes:
         """Returns `body`, or a blob reference if it is too large. `what` names it in errors."""
 
     async def load_blob(self, text: bytes, /) -> bytes:
         """Returns the original JSON for a value returned by `store_blob`."""
 
-    async def check_budget(self, claim: Any, what: str, /) -> None:
+    async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Raises BudgetExceeded if a budget of the task is used up."""
 
-    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
         """Stores chunks of output."""
 
     async def wait_for_chunk_batch(self) -> None:
         """Waits until it is time for this process's runs to send their buffered output chunks."""
 
-    async def check_room_for_chunk(self, claim: Any, /) -> None:
+    async def check_room_for_chunk(self, claim: Claim, /) -> None:
         """Waits while Redis is known to be out of memory."""
 
-    def stop(self, claim: Any, reason: str, /) -> None:
+    def stop(self, claim: Claim, reason: str, /) -> None:
         """Stops the run in the same way as cancelling its task would."""
 
-    def may_cache(self, claim: Any, wait_s: float, /) -> bool:
+    def may_cache(self, claim: Claim, wait_s: float, /) -> bool:
         """Returns whether the run may stay in memory during a wait of at least `wait_s` seconds."""
 
-    async def wait_in_cache(self, claim: Any, /) -> bool:
+    async def wait_in_cache(self, claim: Claim, /) -> bool:
         """Suspends the task but keeps its handler in memory. Returns whether it was resumed."""
 
-    def cancel_branches(self, claim: Any, /) -> None:
+    def cancel_branches(self, claim: Claim, /) -> None:
         """Cancels the asyncio tasks of a suspended handler, except the calling task."""
 
     async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls a blocking function outside the event loop."""
 
     async def spawn(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+        self, claim: Claim, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         """Creates a child task, records it in the journal as `entry`, and returns its ID."""
 
-    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+    async def after_spawn(self, claim: Claim, child: SpawnRequest, task_id: str, /) -> None:
         """Runs the `after_enqueue` hooks for a child task that Redis has stored."""
 
-    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+    async def prepare_spawn(self, claim: Claim, child: SpawnRequest, /) -> SpawnRequest:
         """Builds a child task's enqueue request, and returns `child` with `prepared` set.
 
         `prepared` stays None for a child that joins a flow or has `after=`.
         """
 
-    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+    async def spawn_many(self, claim: Claim, writes: Sequence[SpawnWrite], /) -> list[str]:
         """Spawns children in one Redis call, stopping at the first rejection. Returns their IDs."""
 
     async def find_missing(self, ids: Sequence[str], /) -> list[str]:
         """Returns the IDs for which no task exists."""
 
     def add_tasks(
-        self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /
+        self, claim: Claim, nodes: Sequence[Any], edges: Sequence[Any], /
     ) -> Coroutine[Any, Any, None]:
         """Adds compiled nodes and edges to the claim's flow."""
 
-    def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
+    def keep_tasks(self, claim: Claim, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
         """Keeps the records of the tasks `ids` from expiring while the claimed task can run again.
 
         If a task in `ids` has failed and is in the same flow as the claimed task, the call also

@@ -25,13 +25,14 @@ from coordq.errors import Refused
 from coordq.work.handlers.replay.identity import running_task
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.handlers.context import Context
 
 
 class ContextSource(Protocol):
     """An executor that can look up the contexts of its running handlers."""
 
-    def context_of(self, claim: Any) -> Context | None:
+    def context_of(self, claim: CurrentClaim) -> Context | None:
         """Returns the `ctx` of the handler that this executor is running for a claim, or None."""
 
 
@@ -84,7 +85,7 @@ def find_context() -> Context[Any] | None:
     return None
 
 
-def _claims_of_plain_thread() -> Sequence[Any]:
+def _claims_of_plain_thread() -> Sequence[CurrentClaim]:
     starter = owner_of_caller()
     return () if starter is None or may_serve_other_tenant() else starter.claims
 

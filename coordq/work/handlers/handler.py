@@ -24,7 +24,7 @@ from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import end_notices
-from coordq.work.tasks.calls.claim import Claim, choose_agent
+from coordq.work.tasks.calls.claim import ClaimLike, choose_agent
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.table import TaskOptions
 from coordq.work.tasks.options.values import to_seconds
@@ -226,8 +226,8 @@ class HandlerTable(dict[str, Handler]):
             for agent, handler in by_agent.items():
                 self[f"{name} {agent}" if name in self.shared else name] = handler
 
-    def key_of(self, claim: Claim) -> str:
-        """Returns the key under which this table holds the handler for a claimed task.
+    def key_of(self, claim: ClaimLike) -> str:
+        """Returns the key under which this table holds the handler for a claimed task or message.
 
         If no agent can run the task, the returned key is not in the table.
         """

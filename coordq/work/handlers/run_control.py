@@ -23,6 +23,7 @@ from coordq.work.tasks.journal.saved_state import dump_pending_result
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.replay.errors.cancellation import RunCancellation
+    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.calls.run_cache import WaitAnswer
     from coordq.work.tasks.control_exceptions import Suspended
 
@@ -104,7 +105,7 @@ def release_data(ctx: Context) -> None:
         ctx._run.release_data()
 
 
-def resume(ctx: Context, claim: Any, answer: WaitAnswer) -> bool:
+def resume(ctx: Context, claim: Claim, answer: WaitAnswer) -> bool:
     """Resumes a cached run under a new claim. Returns False if the run must be replayed instead."""
     if ctx._run is None or not ctx._run.in_memory.resume(claim, answer):
         return False
@@ -177,14 +178,14 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
 
 async def check_replay(ctx: Context) -> None:
     """Ends the run with `JournalMismatch` if the handler returned without replaying every entry."""
-    has_journal = ctx._backend is not None and getattr(ctx._claim, "journal", None) is not None
+    has_journal = ctx._backend is not None and ctx._claim.journal is not None
     if has_journal:
         await ctx._create_run().order.catch_up(None)
 
 
 def has_unread(ctx: Context) -> bool:
     """Returns whether the journal has required entries that the handler has not replayed."""
-    has_journal = ctx._backend is not None and getattr(ctx._claim, "journal", None) is not None
+    has_journal = ctx._backend is not None and ctx._claim.journal is not None
     return has_journal and ctx._create_run().order.first_unread() is not None
 
 
@@ -266,4 +267,5 @@ async def add_tasks(ctx: Context, nodes: Sequence[Any], edges: Sequence[Any]) ->
 
     This is used by a map node, whose items are only known at run time.
     """
-    await ctx._durable_run("add_tasks").backend.add_tasks(ctx._claim, nodes, edges)
+    run = ctx._durable_run("add_tasks")
+    await run.backend.add_tasks(run.claim, nodes, edges)

@@ -33,7 +33,7 @@ from coordq.base.terminal import continued_lines, printable, printable_json, wri
 from coordq.work.tasks.values.secret_arguments import current_secrets
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.calls.claim import Claim
+    from coordq.base.claim_protocols import CurrentClaim
 
 Format = Literal["text", "json"]
 TASK_LOGGER: Final = "coordq.task"
@@ -69,16 +69,15 @@ def task_log_fields() -> dict[str, Any]:
     if not claims:
         return {}
     fields = claim_fields(claims[0]) | trace_fields()
-    message = getattr(claims[0], "message", None)  # Only a listener's claim has a message.
-    vector_clock = getattr(message, "clock", None)
-    if vector_clock:
-        fields["vector_clock"] = str(vector_clock)
+    message = claims[0].message
+    if message and message.clock:
+        fields["vector_clock"] = str(message.clock)
     if len(claims) > 1:
         fields["task_ids"] = [claim.id for claim in claims]
     return fields
 
 
-def claim_fields(claim: Claim) -> dict[str, Any]:
+def claim_fields(claim: CurrentClaim) -> dict[str, Any]:
     """Returns the fields that identify a claimed task in a log record."""
     return {"task_id": claim.id, "task_name": claim.name, "attempt": claim.attempt}
 

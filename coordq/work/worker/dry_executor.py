@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from coordq.engine import dry_run
 from coordq.work.handlers.handler import HandlerTable
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.context import ClientProvider
     from coordq.work.handlers.context_protocols import SpawnRequest
     from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.calls.finish import TaskOutcome
     from coordq.work.tasks.journal.model import Entry, WriteLabel
     from coordq.work.tasks.output.model import Chunk
@@ -79,7 +80,7 @@ def _no_engine() -> NoReturn:
 
 
 class _NoSpending(SpendingRecorder):
-    def report(self, claim: Any, total: float, /) -> None:
+    def report(self, claim: Claim, total: float, /) -> None:
         """Ignores what a handler has spent."""
 
 
@@ -96,29 +97,29 @@ class _DryBackend(ContextBackend):
         super().__init__(_no_engine, executor)
         self.spending = _NoSpending(_no_engine, executor.is_running)
 
-    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+    async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         pass
 
     async def checkpoint(
-        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+        self, claim: Claim, label: WriteLabel, body: bytes, entries: int | None, /
     ) -> None:
         pass
 
-    async def check_room_for_chunk(self, claim: Any, /) -> None:
+    async def check_room_for_chunk(self, claim: Claim, /) -> None:
         pass
 
-    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
         pass
 
     async def spawn(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+        self, claim: Claim, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         return ""  # A dry replay only repeats stored spawns, whose IDs are already in the journal.
 
     async def find_missing(self, ids: Sequence[str], /) -> list[str]:
         return []
 
-    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+    async def store_blob(self, claim: Claim, body: bytes, what: str, /) -> bytes:
         return body
 
     async def load_blob(self, text: bytes, /) -> bytes:

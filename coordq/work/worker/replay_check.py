@@ -28,7 +28,7 @@ from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.order.dry_replay import DryReplay
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.tasks.blobs.api import read_records
-from coordq.work.tasks.calls.claim import Claim, can_serve
+from coordq.work.tasks.calls.claim import Claim, ClaimLike, can_serve
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.export import export_journal
 from coordq.work.tasks.journal.model import STOPPED, Entry, describe_call
@@ -142,7 +142,7 @@ class ReplayChecker:
             return "invalid-arguments", text
         return _conclude(replay, f"raised {type(error).__name__} ({text})")
 
-    def _record_error(self, claim: Claim, _outcome: TaskOutcome, error: BaseException) -> None:
+    def _record_error(self, claim: ClaimLike, _outcome: TaskOutcome, error: BaseException) -> None:
         self._errors[claim.key] = error
 
 

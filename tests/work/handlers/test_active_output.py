@@ -16,6 +16,7 @@ import coordq
 from coordq import Agent, AsyncClient, OutputItem, SyncContext
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
+from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.journal.model import WriteLabel
 from coordq.work.tasks.output import watcher
 from coordq.work.tasks.output.calls import ChunkWrite, emit
@@ -56,7 +57,7 @@ class Speaker:
     client: AsyncClient
     server: Server
     handle: Any
-    claim: Any
+    claim: TaskClaim
     writes: int = 0
     chunks: int = 0
 

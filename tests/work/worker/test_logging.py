@@ -16,6 +16,7 @@ from coordq import Client
 from coordq.base.handler_state import current_claims
 from coordq.work.process import logs
 from coordq.work.process.logs import JSONFormatter, TextFormatter, mask_record
+from coordq.work.tasks.calls.claim import Claim
 from tests.claims import claim_of
 from tests.fixtures.processes import NewWorker
 from tests.pages import read_example
@@ -223,7 +224,7 @@ def test_formats_name_the_tasks_of_a_batch_and_protect_their_own_fields() -> Non
     assert (entry["worker"], entry["extra_worker"]) == ("w1", "forged")
 
 
-def formatted(claim: Any, **fields: Any) -> tuple[str, dict[str, Any]]:
+def formatted(claim: Claim, **fields: Any) -> tuple[str, dict[str, Any]]:
     """A record of a handler, as text and as JSON."""
     record = logging.makeLogRecord({"name": "app", **fields})
     token = current_claims.set((claim,))

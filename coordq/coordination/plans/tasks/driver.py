@@ -38,6 +38,7 @@ from coordq.errors import (
     suppress_errors,
 )
 from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.options.table import PRIORITIES
 from coordq.work.worker.plan_cleanup import forget_finished_drivers
@@ -275,7 +276,8 @@ class _PlanDriver:
         # The driver may be holding something that the items' tasks need in order to run: a
         # concurrency permit, or the only thread of a test that runs tasks inline. If so, snooze at
         # once to release it.
-        holds_permits = getattr(self._ctx._claim, "holds_permits", False)
+        claim = self._ctx._claim
+        holds_permits = isinstance(claim, Claim) and claim.holds_permits
         is_in_the_way = holds_permits or inline.runner is not None
         quiet_at = clock.monotonic() + (0 if is_in_the_way else QUIET_S)
         while clock.monotonic() < quiet_at:
@@ -313,6 +315,7 @@ class _PlanDriver:
     async def _start_retention(self, task_ids: list[str], changes: int) -> bool:
         """Starts the plan's retention period. Returns False if the plan has changed meanwhile."""
         claim = self._ctx._claim
+        assert isinstance(claim, Claim)
         backend = self._ctx._backend
         if claim.spec.parent and backend is not None:
             # The task that started this plan may read the items' results later, so stop the results

@@ -31,9 +31,10 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import allow_blocking_waits, report_waits_to
 from coordq.fleet.bus.calls.receive import EVENTS, SUSPECT
+from coordq.fleet.bus.listeners.message_claim import MessageClaim
 
 if TYPE_CHECKING:
-    from coordq.fleet.bus.listeners.message_claim import MessageClaim
+    from coordq.base.claim_protocols import CurrentClaim
     from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
     from coordq.work.handlers.listener import Listener
 
@@ -246,11 +247,12 @@ class MessageDispatcher:
             queue.waiting.insert(position, (consumer, claim))
         self._update_ready(queue)
 
-    def _count_wait(self, claim: MessageClaim, change: int, _queue: str) -> None:
+    def _count_wait(self, claim: CurrentClaim, change: int, _queue: str) -> None:
         """Counts a listener's active waits, such as for a reply, and updates its slot use.
 
         `change` is 1 when a wait starts, and -1 when a wait ends.
         """
+        assert isinstance(claim, MessageClaim)
         claim.waits += change
         self.set_waiting(claim, waiting=claim.waits > 0)
 

@@ -102,8 +102,6 @@ class MessageClaim:
     _speaker: SessionSpeaker | None = None
     _reply_nonce: str = ""
     # The executor reads these fields from every claim. For a message, they keep their defaults.
-    crashes: int = 0
-    version: int = 0
     has_checkpoint: bool = False
     saved_state: None = None
     has_journal: bool = False
@@ -204,6 +202,21 @@ class MessageClaim:
     def id(self) -> str:
         """The message's id."""
         return self.message.id
+
+    @property
+    def agent_name(self) -> str:
+        """The name of the listener's agent."""
+        return self.listener.agent.name
+
+    @property
+    def group(self) -> str:
+        """The consumer group that received the message."""
+        return self.entry.received.group
+
+    @property
+    def replier(self) -> str:
+        """The listener's name in `Message.repliers`."""
+        return f"{self.agent_name}/{self.listener.group}"
 
     @property
     def handled_by(self) -> str:

@@ -25,7 +25,7 @@ import random
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
@@ -62,6 +62,10 @@ from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
+    from coordq.work.tasks.calls.claim import MessageClaimLike
+
 REASON_MAX: Final = 200
 DEFERRED_MS: Final = 10_000
 """How long a message that was handed back to Redis stays reserved for one listener.
@@ -78,7 +82,7 @@ _log = logging.getLogger("coordq.worker")
 class MessageExecutorProtocol(Protocol):
     """The part of an executor that a message consumer uses."""
 
-    async def run(self, claim: Any, /) -> TaskOutcome | None:
+    async def run(self, claim: MessageClaim, /) -> TaskOutcome | None:
         """Runs a message's listener, and returns the outcome.
 
         None means that the message should go back to its group without using up a delivery attempt.
@@ -399,11 +403,12 @@ class MessageConsumer:
             reason = f"invalid-arguments: no listener for {subject} can read it"
         await self._give_up(consumer, entry, message, reason)
 
-    async def reroute(self, claim: MessageClaim) -> TaskOutcome | None:
+    async def reroute(self, claim: MessageClaimLike) -> TaskOutcome | None:
         """Looks for another code version to handle a message that the listener cannot parse.
 
         Returns the outcome that passes the message on, or None if there is no such version.
         """
+        assert isinstance(claim, MessageClaim)
         received = claim.entry.received
         tried = {*received.tried, self.groups.routes[claim.name]}
         return await self._reroute(claim.shard, received, claim.message, tried)
@@ -568,7 +573,7 @@ class MessageConsumer:
             memory_wait_observer.reset(observer_token)
         return ""
 
-    def _may_wait_for_memory(self, _claim: MessageClaim, _seconds: float) -> bool:
+    def _may_wait_for_memory(self, _claim: CurrentClaim, _seconds: float) -> bool:
         """Returns whether a reply should keep waiting while Redis is out of memory.
 
         Returns True until the consumer shuts down. Waiting is better than dropping the reply,

@@ -11,7 +11,7 @@ import logging
 import sys
 import threading
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
 from pydantic_core import to_json
@@ -35,7 +35,7 @@ from coordq.work.handlers.replay.steps.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits.in_memory_waits import InMemoryWaits
 from coordq.work.handlers.replay.waits.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
-from coordq.work.tasks.calls.claim import without_data
+from coordq.work.tasks.calls.claim import Claim, without_data
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
 from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, WAIT, Entry
 from coordq.work.tasks.journal.parsed import ParsedJournal
@@ -64,7 +64,7 @@ class DurableRun:
 
     def __init__(
         self,
-        claim: Any,
+        claim: Claim,
         backend: ContextBackendProtocol,
         checkpoints: Checkpoints,
         *,
@@ -106,7 +106,7 @@ class DurableRun:
         self._ignored_ends = 0
         self._closed_calls: WeakSet[DurableCall] = WeakSet()
         self._has_released_data = False
-        self._is_held: bool = getattr(claim, "is_held", False)
+        self._is_held = claim.is_held
         self._patches = {name: read_json(one.body) for name, one in self.journal.patches.items()}
         self._unconfirmed_patches = self.journal.patches_without_calls()
         """The names of the patches that may have been rolled back before they had any effect.
@@ -120,7 +120,7 @@ class DurableRun:
 
         It is saved only once the replay has shown that the code matches the journal.
         """
-        self.dry_replay: DryReplay | None = getattr(claim, "dry_replay", None)
+        self.dry_replay = cast("DryReplay | None", claim.dry_replay)
         if self.dry_replay is not None:
             self.dry_replay.run = self
         self.sections = Sections(self)

@@ -15,12 +15,13 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError
+from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.journal.model import Entry, WriteLabel
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ _log: Final = logging.getLogger("coordq.worker")
 class RunWriter:
     """Buffers one run's journal entries and output chunks, and sends them in order."""
 
-    def __init__(self, claim: Any, backend: ContextBackendProtocol, journal_length: int) -> None:
+    def __init__(self, claim: Claim, backend: ContextBackendProtocol, journal_length: int) -> None:
         self._claim = claim
         self._backend = backend
         self._lock = asyncio.Lock()
@@ -70,7 +71,7 @@ class RunWriter:
         self.last_number = journal_length
         """The number of the latest entry. Numbers follow the journal's order, but may have gaps."""
 
-    def release_data(self, claim: Any) -> None:
+    def release_data(self, claim: Claim) -> None:
         """Replaces the claim with a copy that has no payload, once the run is over."""
         self._claim = claim
 
@@ -81,7 +82,7 @@ class RunWriter:
         # serial number, so that no number is used twice.
         self._serial = max(self._serial, serial + 1)
 
-    def continue_with(self, claim: Any) -> None:
+    def continue_with(self, claim: Claim) -> None:
         """Switches to a new claim, whose serial numbers start at 1 again."""
         self._claim = claim
         self._serial = 0

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeGuard
 from urllib.parse import unquote
 
 from coordq.base.content_hash import digest
@@ -28,7 +28,9 @@ from coordq.work.tasks.options.spec import TaskSpec, read_requirement, read_spec
 from coordq.work.tasks.record import StatusField, status_fields
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim, MessageLike
     from coordq.engine.dry_run import DryRun
+    from coordq.work.tasks.calls.question_cycle import HeldResource
     from coordq.work.tasks.journal.parsed import ParsedJournal
     from coordq.work.tasks.journal.saved_state import SavedState
 
@@ -91,6 +93,9 @@ class Claim:
     """The handler's secret default values, which do not appear in `args`."""
     secrets: list[str] | None = field(default=None, compare=False, repr=False)
     """The secret strings in the task's arguments, cached by `secret_arguments.secrets_of`."""
+    # These are class attributes, not fields. Only the claim of a message has other values.
+    message = None
+    replier = ""
 
     @property
     def name(self) -> str:
@@ -107,6 +112,58 @@ class Claim:
     def queue(self) -> str:
         """The queue that the task was claimed from."""
         return self.spec.queue
+
+
+class MessageClaimLike(Protocol):
+    """The bus's `MessageClaim`, which `work` cannot import. That class describes the members."""
+
+    key: str
+    args: bytes
+    has_checkpoint: bool
+    saved_state: None
+    has_journal: bool
+    journal: None
+    waits: int
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def fence(self) -> int: ...
+    @property
+    def attempt(self) -> int: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def handler_name(self) -> str: ...
+    @property
+    def queue(self) -> str: ...
+    @property
+    def spec(self) -> TaskSpec: ...
+    @property
+    def message(self) -> MessageLike: ...
+    @property
+    def agent_name(self) -> str: ...
+    @property
+    def group(self) -> str: ...
+    @property
+    def replier(self) -> str: ...
+    @property
+    def handled_by(self) -> str: ...
+    @property
+    def session_speaker(self) -> object: ...
+    def holds(self) -> list[HeldResource]: ...
+    def note_published(self, message_id: str) -> str: ...
+    def reply(self, body: Any, kind: str) -> Call[Any]: ...
+    def without_data(self) -> MessageClaimLike: ...
+
+
+ClaimLike = Claim | MessageClaimLike
+"""The claim of a task or of a message. `isinstance(claim, Claim)` tells them apart."""
+
+
+def is_message_claim(claim: CurrentClaim) -> TypeGuard[MessageClaimLike]:
+    """Returns whether a claim from `current_claims` is a listener's."""
+    return claim.message is not None
 
 
 @dataclass(frozen=True, slots=True)

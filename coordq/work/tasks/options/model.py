@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import settings, tracing
 from coordq.base.durations import Duration, as_seconds
@@ -49,6 +49,9 @@ from coordq.work.tasks.options.table import (
     TaskOptions,
 )
 from coordq.work.tasks.options.values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
+
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
 
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most this multiple of its `delay`, unless `unique_for` is set."""
@@ -191,9 +194,8 @@ def tenant_for_memory() -> str:
     return tenant
 
 
-def _tenants_of(claims: Sequence[Any]) -> set[str]:
-    specs = [getattr(claim, "spec", None) for claim in claims]
-    return {getattr(spec, "tenant", "") for spec in specs}
+def _tenants_of(claims: Sequence[CurrentClaim]) -> set[str]:
+    return {claim.spec.tenant for claim in claims}
 
 
 def _unknown_tenant(problem_and_advice: str) -> Refused:
@@ -206,8 +208,7 @@ def _unknown_tenant(problem_and_advice: str) -> Refused:
 def current_budgets(namespace: str) -> tuple[str, ...]:
     """Returns the IDs of the tasks whose budgets the currently running task counts against."""
     claim = current_task_claim(namespace)
-    spec = getattr(claim, "spec", None)
-    return spec.budget_owners(claim.id) if isinstance(spec, TaskSpec) else ()
+    return () if claim is None else claim.spec.budget_owners(claim.id)
 
 
 def with_tenant(options: Mapping[str, Any], inherited: str) -> Mapping[str, Any]:

@@ -26,6 +26,7 @@ from coordq.work.tasks.options.table import PRIORITIES, STORED, STORED_DURATIONS
 from coordq.work.tasks.options.values import ASSIGNEE_PREFIX, write_headers
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.tasks.options.backoff import Backoff
 
 _FLOW_OPTION: Final = f" {OPTION.FLOW}=".encode()
@@ -192,14 +193,11 @@ class MessageChain(NamedTuple):
     """
 
     @classmethod
-    def of(cls, claims: Sequence[Any]) -> MessageChain | None:
+    def of(cls, claims: Sequence[CurrentClaim]) -> MessageChain | None:
         """Returns the chain of messages that led to the handler with these claims, if any."""
         for claim in claims:
-            if message := getattr(claim, "message", None):
-                # Fake claims in tests have no `listener`.
-                listener = getattr(claim, "listener", None)
-                replier = f"{listener.agent.name}/{listener.group}" if listener else ""
-                repliers = f"{message.repliers} {replier}"
+            if message := claim.message:
+                repliers = f"{message.repliers} {claim.replier}"
                 return cls(message.channel, message.hops, message.via, repliers)
         # A batch handler has several claims. Its tasks may come from different message chains, so
         # no chain applies.

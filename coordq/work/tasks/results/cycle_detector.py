@@ -20,6 +20,7 @@ from coordq.base.handler_state import FOLLOWING, current_claims
 from coordq.base.ids import new_id
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import AskFailed, RedisUnreachable, Refused
+from coordq.work.tasks.calls.claim import is_message_claim
 from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 
 CHECK_MIN_S: Final = 0.1
@@ -73,15 +74,14 @@ class CycleDetector:
         if not self._claims or not needs:
             return
         claim = self._claims[0]
-        # Only a listener's MessageClaim has this attribute. A task's Claim does not.
-        if hasattr(claim, "message"):
-            agent = claim.listener.agent.name
+        if is_message_claim(claim):
+            agent = claim.agent_name
             run = claim.key
             # Add the claim key to the list of resources that this run holds. It is not a real
             # resource, but `explain/stuck_waits.py` uses it to find this run's waits.
             holds = [*claim.holds(), HeldResource(claim.key)]
         else:
-            agent = f"task {claim.spec.name}"
+            agent = f"task {claim.name}"
             run = claim.id
             names = {name: None for one in self._claims for name in (one.id, one.spec.flow)}
             holds = [HeldResource(name) for name in names if name]

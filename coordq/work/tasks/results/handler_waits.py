@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from coordq.base import features
 from coordq.base.handler_state import (
     current_claims,
-    current_message_claim,
+    current_message,
     refuse_wait_in_task,
     task_namespace,
 )
@@ -70,7 +70,7 @@ async def check_tenant_permit(engine: AsyncEngine, awaited: str, tenant: str) ->
     if not tenant or tenant != current_tenant() or not is_allowed_by_user:
         return
     # Listeners may wait, because they do not count against the tenant's concurrency limit.
-    if current_message_claim():
+    if current_message():
         return
     views = await engine.run(get_limits(LIMITS_SHARD, f"tenant:{tenant}"))
     if any(view.limit and view.limit.concurrency for view in views):

@@ -9,17 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordq.base.handler_state import current_claims
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.masking import ALL_NAMES, MASK, find_secrets, may_have_secrets, secret_texts
 from coordq.errors import InvalidArguments
 from coordq.work.tasks import end_notices
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.values.round_trip import is_secret
-
-if TYPE_CHECKING:
-    from coordq.work.tasks.calls.claim import Claim
 
 HEADER: Final = "coordq-secrets"
 """The header that names the secret fields of a task, separated by commas."""
@@ -186,14 +184,15 @@ def secrets_of(claim: Claim) -> list[str]:
     return claim.secrets
 
 
-def current_secrets(*claims: Any) -> list[str]:
+def current_secrets(*claims: ClaimLike) -> list[str]:
     """Returns the strings to mask for the running handler. Outside of a task there are none.
 
     Args:
         claims: Additional claims whose secrets to mask, for example in a handler's thread.
     """
     # The claim of a listener's message has no arguments, and so no `secrets`.
-    task_claims = [claim for claim in (*current_claims.get(), *claims) if hasattr(claim, "secrets")]
+    all_claims = (*current_claims.get(), *claims)
+    task_claims = [claim for claim in all_claims if isinstance(claim, Claim)]
     texts = {text for claim in task_claims for text in secrets_of(claim)}
     # Mask the longest first, because one secret may contain another.
     return sorted(texts, key=len, reverse=True)

@@ -35,7 +35,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from coordq.base import clock, features, handler_state
 from coordq.base.background_tasks import BackgroundTasks
@@ -58,6 +58,7 @@ from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.process.redis_outages import last_call
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.blobs.stores import has_store
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.values.payload import PAYLOAD_MAX
@@ -628,7 +629,7 @@ class ChildMain:
         elif clock.monotonic() - self._first_stuck_s > NEIGHBOURS_MAX_S:
             self._stop_for_stuck_run("the other handlers had not ended an hour later")
 
-    def _stuck_and_neighbours(self) -> tuple[list[Any], list[Any]]:
+    def _stuck_and_neighbours(self) -> tuple[list[ClaimLike], list[ClaimLike]]:
         """Returns two lists: the claims of stuck runs, and the claims of all other runs."""
         stuck = self._executor.threads.stuck_keys()
         others = self._running_keys() - stuck
@@ -662,7 +663,8 @@ class ChildMain:
         # Detect an indirect deadlock. A task that cannot be stopped keeps its permits. Other tasks
         # in its queue may need those permits, so the queue may never drain. A handler that is
         # waiting to enqueue into that full queue would then wait forever.
-        limited = {claim.queue for claim in stuck if getattr(claim, "holds_permits", False)}
+        stuck_tasks = [claim for claim in stuck if isinstance(claim, Claim)]
+        limited = {claim.queue for claim in stuck_tasks if claim.holds_permits}
         if any(limited.intersection(self._slots.waits_of(claim.key)) for claim in neighbours):
             return True
         return await StuckWaitReader(self._engine, since_ms, stuck).is_any_blocked(neighbours)
@@ -694,7 +696,7 @@ class ChildMain:
             report["neighbours"] = {claim.id: claim.name for claim in neighbours}
             report["stuck_messages"] = len(stuck) - len(report["stuck"])
             report["has_waits"] = any(
-                self._slots.waits_of(claim.key) or getattr(claim, "waits", 0)
+                self._slots.waits_of(claim.key) if isinstance(claim, Claim) else claim.waits
                 for claim in neighbours
             )
         if report != self._slots_report:

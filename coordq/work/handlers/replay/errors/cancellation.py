@@ -49,7 +49,7 @@ class RunCancellation:
 
     def __init__(self, run: DurableRun) -> None:
         self._run = run
-        self.earlier_reason: str = getattr(run.claim, "stop_reason", "")
+        self.earlier_reason: str = run.claim.stop_reason
         """Why the task was stopped before this run began: "cancelled" or "deadline".
 
         If set, this run only replays the handler to reach its clean-up steps. Normally it is empty.

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.work.handlers.replay.inspection.loop_watch import current_watch
+from coordq.work.tasks.calls.claim import Claim
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -77,7 +78,7 @@ class InMemoryWaits:
         finally:
             self._take_answer = None
 
-    def resume(self, claim: Any, answer: WaitAnswer) -> bool:
+    def resume(self, claim: Claim, answer: WaitAnswer) -> bool:
         """Resumes the cached run under a new claim. Returns False if it needs a replay instead."""
         run = self._run
         if self.has_begun_to_unwind or self._take_answer is None:

@@ -70,6 +70,7 @@ from coordq.work.worker.child.running.stop_reasons import LOST, SUSPENDED, WRITE
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledNode, Edge
+    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.worker.child.backend.step_permits import StepPermits
     from coordq.work.worker.child.running.executor import Executor
 
@@ -146,7 +147,7 @@ class ContextBackend:
 
     # -- Writing journal entries, checkpoints and output -------------------------------------------
 
-    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+    async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
         make_call = partial(journal.append, claim.key, entries=entries)
         budgets = await self._write(claim, label, make_call)
@@ -155,18 +156,18 @@ class ContextBackend:
         self.spending.cache_budgets(claim, budgets)
 
     async def checkpoint(
-        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+        self, claim: Claim, label: WriteLabel, body: bytes, entries: int | None, /
     ) -> None:
         """Saves the task's checkpoint. Stops the run if its claim is lost."""
         make_call = partial(task_data.checkpoint, claim.key, body, entries=entries)
         if not await self._write(claim, label, make_call):
             await self._lost(claim)
 
-    async def end_hold(self, claim: Any, /) -> None:
+    async def end_hold(self, claim: Claim, /) -> None:
         """Clears a task's held state, because the code now matches its journal."""
         await self._send(held.end_hold(claim.key))
 
-    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
         """Stores chunks of streamed output, batched with the chunks of other runs."""
 
         async def send(label_with_spending: WriteLabel) -> bool:
@@ -180,12 +181,12 @@ class ContextBackend:
         """Waits until this process's runs should send their buffered streaming output."""
         await self._chunk_sender.wait_for_batch()
 
-    async def check_room_for_chunk(self, claim: Any, /) -> None:
+    async def check_room_for_chunk(self, claim: Claim, /) -> None:
         """Waits while Redis is known to have no room for more output chunks."""
         await self._chunk_sender.check_room(claim.id)
 
     async def _write(
-        self, claim: Any, label: WriteLabel, make_call: Callable[[WriteLabel], Call[T]]
+        self, claim: Claim, label: WriteLabel, make_call: Callable[[WriteLabel], Call[T]]
     ) -> T:
         async def send(label_with_spending: WriteLabel) -> T:
             return await self._engine.run(make_call(label_with_spending))
@@ -193,14 +194,14 @@ class ContextBackend:
         return await self._send_write(claim, label, send)
 
     async def _send_write(
-        self, claim: Any, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
+        self, claim: Claim, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
     ) -> T:
         try:
             return await _retry_outages(self.spending.with_write, claim, label, send)
         except WritesLost:
             await self._start_again(claim)
 
-    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+    async def prepare_spawn(self, claim: Claim, child: SpawnRequest, /) -> SpawnRequest:
         """Runs a spawn's `before_enqueue` hooks, and builds the child task.
 
         Returns the request with that task in its `prepared` field. The field is not set if the task
@@ -212,17 +213,17 @@ class ContextBackend:
         request, _ = await _retry_outages(self._build_child, claim, child)
         return replace(child, prepared=request)
 
-    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+    async def after_spawn(self, claim: Claim, child: SpawnRequest, task_id: str, /) -> None:
         """Runs `after_enqueue` once a child task from `prepare_spawn` has been stored."""
         await self._hooks.after(claim, child, task_id)
 
-    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+    async def spawn_many(self, claim: Claim, writes: Sequence[SpawnWrite], /) -> list[str]:
         """Spawns child tasks in one call, stopping at the first rejection. Returns their IDs."""
         await _retry_outages(self.spending.record, claim)
         return await self._send(spawn_many(claim.key, writes))
 
     async def spawn(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+        self, claim: Claim, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         """Creates a child task and returns its ID, which derives from the parent ID and key."""
         # `prepare_spawn` has normally run the hooks already, but not for a spawn that is being
@@ -247,7 +248,12 @@ class ContextBackend:
             await self._lost(claim, "cancelled")
 
     async def _spawn(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, succeeded: list[str]
+        self,
+        claim: Claim,
+        label: WriteLabel,
+        child: SpawnRequest,
+        entry: Entry,
+        succeeded: list[str],
     ) -> str:
         """Creates a child task. `succeeded` lists its finished dependencies on other shards."""
         task_id = child_id(claim.id, child.key)
@@ -272,7 +278,7 @@ class ContextBackend:
         await self.append(claim, label, [replace(entry, body=body)])
         return task_id
 
-    async def _build_child(self, claim: Any, child: SpawnRequest) -> tuple[TaskRequest, float]:
+    async def _build_child(self, claim: Claim, child: SpawnRequest) -> tuple[TaskRequest, float]:
         """Builds a child task that does not join a flow.
 
         Returns the task, and the seconds by which to delay it once its `after=` tasks have
@@ -318,7 +324,7 @@ class ContextBackend:
         return True
 
     async def _spawn_on_other_shard(
-        self, claim: Any, label: WriteLabel, child: SpawnRequest, request: TaskRequest
+        self, claim: Claim, label: WriteLabel, child: SpawnRequest, request: TaskRequest
     ) -> str:
         if request.template.spec.name == claim.name:
             await self._reject_if_signals_read(claim)
@@ -332,7 +338,7 @@ class ContextBackend:
         await self._flush_outbox(request.id, request.template.spec.inherited_budgets)
         return task_id
 
-    async def _reject_if_signals_read(self, claim: Any) -> None:
+    async def _reject_if_signals_read(self, claim: Claim) -> None:
         """Raises InvalidInput if the task has read signals, according to its checkpoint.
 
         Call this before a task spawns itself on another shard. The new task would inherit the
@@ -351,7 +357,7 @@ class ContextBackend:
 
     async def _enqueue_child(
         self,
-        claim: Any,
+        claim: Claim,
         child: SpawnRequest,
         request: TaskRequest,
         make_plain_call: MakeCall = enqueue,
@@ -368,7 +374,7 @@ class ContextBackend:
 
     # -- Blobs, budgets and run control ------------------------------------------------------------
 
-    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+    async def store_blob(self, claim: Claim, body: bytes, what: str, /) -> bytes:
         """Moves a large `body` to the blob store and returns a reference.
 
         A small `body` is returned unchanged.
@@ -379,19 +385,19 @@ class ContextBackend:
         """Returns the original JSON for a value returned by `store_blob`."""
         return await _retry_outages(blobs.load, self._engine, text)
 
-    async def check_budget(self, claim: Any, what: str, /) -> None:
+    async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Raises BudgetExceeded if a budget of the task is used up."""
         await _retry_outages(self.spending.check, claim, what)
 
-    def stop(self, claim: Any, reason: str, /) -> None:
+    def stop(self, claim: Claim, reason: str, /) -> None:
         """Stops the claim's run in the same way as a cancellation."""
         self._executor.cancel(claim.key, reason)
 
-    def cancel_branches(self, claim: Any, /) -> None:
+    def cancel_branches(self, claim: Claim, /) -> None:
         """Cancels everything else that a suspended handler is still awaiting concurrently."""
         self._executor.cancel(claim.key, SUSPENDED)
 
-    async def has_steps(self, claim: Any, /) -> bool:
+    async def has_steps(self, claim: Claim, /) -> bool:
         """Returns whether the task has stored steps.
 
         This must agree with the check in lua/tasks/lib/clean_up_run.lua.
@@ -415,7 +421,7 @@ class ContextBackend:
                 missing += [task_id for task_id, record in pairs if not record]
         return missing
 
-    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+    async def keep_tasks(self, claim: Claim, ids: Sequence[str], /) -> None:
         """Keeps the given tasks from expiring for as long as the claimed task may run again.
 
         Stops the run if its claim is lost.
@@ -432,7 +438,7 @@ class ContextBackend:
             await _retry_outages(flush_outbox, self._engine, shard_of(sender), shard)
 
     async def add_tasks(
-        self, claim: Any, nodes: Sequence[CompiledNode], edges: Sequence[GrownEdge], /
+        self, claim: Claim, nodes: Sequence[CompiledNode], edges: Sequence[GrownEdge], /
     ) -> None:
         """Adds nodes and edges to the claimed task's flow. Stops the run if its claim is lost."""
         from coordq.work.flows.calls import add_tasks
@@ -524,7 +530,7 @@ class ContextBackend:
                 "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
             )
 
-    async def _start_again(self, claim: Any) -> NoReturn:
+    async def _start_again(self, claim: Claim) -> NoReturn:
         _log.warning(
             "task %s (%s): Redis has lost writes of this run, as in a failover. The task runs "
             "again from what is stored",
@@ -533,7 +539,7 @@ class ContextBackend:
         )
         await self._lost(claim, WRITES_LOST)
 
-    async def _lost(self, claim: Any, reason: str = LOST) -> NoReturn:
+    async def _lost(self, claim: Claim, reason: str = LOST) -> NoReturn:
         """Asks the executor to stop the run, and raises CancelledError in the caller."""
         self._loop.call_soon(self._executor.cancel, claim.key, reason)
         if self._executor.is_running(claim.key):

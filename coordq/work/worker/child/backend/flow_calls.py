@@ -14,9 +14,12 @@ from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.tasks.calls.claim import Claim
 
 
-async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
+async def add_node(
+    engine: AsyncEngine, claim: Claim, child: SpawnRequest, task_id: str
+) -> Call[Any]:
     """Returns the call that adds a spawned task to its parent's flow. Raises InvalidInput."""
     builder = CheckedTaskBuilder(claim.spec.flow, {}, parent=claim.spec)
     checked = builder.check(child.key, child.task, child.args, child.options)

@@ -14,7 +14,7 @@ from coordq.work.handlers.context import ClientProvider
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks.calls.claim import choose_agent
+from coordq.work.tasks.calls.claim import Claim, choose_agent
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.enqueue_hooks import HookedCall, OutgoingTask
 from coordq.work.tasks.options.model import merge_options
@@ -39,7 +39,7 @@ class SpawnHooks:
         self._threads = threads
         self._provider = provider
 
-    async def before(self, claim: Any, child: SpawnRequest) -> SpawnRequest:
+    async def before(self, claim: Claim, child: SpawnRequest) -> SpawnRequest:
         """Runs `before_enqueue` once per spawn, and returns the request with `hooks` set."""
         task = child.task
         has_hooks = isinstance(task, TaskFunction) and task.handler.hooks.has_enqueue_hooks
@@ -54,7 +54,7 @@ class SpawnHooks:
         await self._threads.call(call.before)
         return replace(child, hooks=call)
 
-    async def after(self, claim: Any, child: SpawnRequest, task_id: str) -> None:
+    async def after(self, claim: Claim, child: SpawnRequest, task_id: str) -> None:
         """Runs `after_enqueue` for a spawned task. `child` must be a result of `before`."""
         if child.hooks is not None:
             is_own = task_id == child_id(claim.id, child.key, shard_of(task_id))

@@ -25,6 +25,7 @@ from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.work.limits import step_calls as calls
 from coordq.work.limits.step_calls import Granted, Pause, StepRequest, StepWait
+from coordq.work.tasks.calls.claim import Claim
 
 T = TypeVar("T")
 POLL_S: Final = 0.025
@@ -44,7 +45,7 @@ class StepPermits:
     def __init__(
         self,
         send: Callable[[Call[Any]], Coroutine[Any, Any, Any]],
-        record: Callable[[Any], Awaitable[None]],
+        record: Callable[[Claim], Awaitable[None]],
     ) -> None:
         self._send = send
         self._record = record
@@ -84,7 +85,7 @@ class StepPermits:
         return None
 
     def give_back(
-        self, claim: Any, request: StepRequest, spent: Mapping[str, float], pause: Pause
+        self, claim: Claim, request: StepRequest, spent: Mapping[str, float], pause: Pause
     ) -> asyncio.Future[None]:
         """Releases a permit in the background."""
 

@@ -14,12 +14,15 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
+
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -87,7 +90,7 @@ class Slots:
         unused = self.size - self.in_use - self.held_by_predecessors
         return min(unused, len(self._free_rows)) - self._reserved
 
-    def count_wait(self, claim: Claim, change: int, queue: str) -> None:
+    def count_wait(self, claim: CurrentClaim, change: int, queue: str) -> None:
         """Records the start (1) or end (-1) of a blocking wait. See `handler_state.waiting`."""
         if claim.key not in self.active:
             return

@@ -40,6 +40,7 @@ from coordq.base.subprocesses import kill_session
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
+from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.options.spec import write_spec
 from coordq.work.tasks.progress import read_progress
@@ -253,6 +254,7 @@ def _job(
 ) -> dict[str, Any]:
     """Returns all that `isolated_main.py` needs to run the claim, as JSON values."""
     claim = run.claim
+    assert isinstance(claim, Claim)  # A listener cannot be isolated.
     left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
     headers = {**claim.spec.headers, **tracing.current_context()}
     claim_fields = {

@@ -20,7 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.handler_state import current_claims
@@ -28,6 +28,9 @@ from coordq.base.import_hooks import when_imported
 from coordq.work.worker.child.containment.thread_pool import PoolJob, ReservedThread, ThreadPool
 from coordq.work.worker.child.running.execution import Execution
 from coordq.work.worker.child.running.stop_reasons import SHUTDOWN
+
+if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
 
 STUCK_AFTER_S: Final = 3.0
 """How long a thread may keep running after its run should have ended, before it counts as stuck."""
@@ -113,7 +116,7 @@ class RunThreads:
         self._runs = runs
         self.calls: dict[str, set[_ThreadCall]] = {}
         """The unfinished calls, by claim key. A batch uses its first task's claim key."""
-        self._stuck: dict[Execution, Sequence[Any]] = {}
+        self._stuck: dict[Execution, Sequence[CurrentClaim]] = {}
         """Maps each run whose thread refuses to stop to its claims. Only a batch has several."""
         self._waits_for_threads = True
         self.waits_only_for_clean_up = False

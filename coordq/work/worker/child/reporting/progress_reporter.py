@@ -18,6 +18,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError
+from coordq.work.tasks.calls.claim import ClaimLike
 from coordq.work.tasks.calls.task_data import LINES_MAX, append_output
 from coordq.work.tasks.progress import Progress
 
@@ -52,12 +53,12 @@ class ProgressReporter:
         self._tasks = BackgroundTasks()
         self._sending: dict[str, asyncio.Task[None]] = {}
 
-    def progress(self, claim: Any, progress: Progress, /) -> None:
+    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
         """Buffers a task's progress. Only the latest value is sent. Thread-safe."""
         with self._lock:
             self._output_of(claim.key).progress = progress.to_json()
 
-    def log(self, claim: Any, line: str, /) -> None:
+    def log(self, claim: ClaimLike, line: str, /) -> None:
         """Buffers a log line. Thread-safe."""
         with self._lock:
             self._output_of(claim.key).lines.append(line)

@@ -30,6 +30,7 @@ from coordq.work.worker.child.running.run_memory import RunClaims
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.calls.claim import ClaimLike
 
 
 @dataclass(slots=True)
@@ -72,7 +73,7 @@ class _BatchReporter:
     Can be called from any thread.
     """
 
-    def __init__(self, reporter: ReporterProtocol, claims: Sequence[Any]) -> None:
+    def __init__(self, reporter: ReporterProtocol, claims: Sequence[ClaimLike]) -> None:
         self._reporter = reporter
         self._claims = claims
 

@@ -21,6 +21,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.handlers.middleware import Hook
 from coordq.work.tasks.blobs.model import inline_part, read_value
+from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.options.backoff import Backoff
@@ -57,6 +58,7 @@ def _notice_agent(owner: Agent) -> Agent:
         task = _as_it_ended(await _read_task(ctx, notice["task"]), notice)
         # Mask the ended task's secrets, because the hooks' logs and errors may quote its arguments.
         (claim,) = current_claims.get()
+        assert isinstance(claim, Claim)
         claim.secrets = secret_texts(task.args, names_in_headers(task.spec.headers))
         # Run the hooks as the ended task's tenant, but set the tenant only in this process. If this
         # internal task had a tenant in Redis, that tenant's limits and pauses would delay the

@@ -36,6 +36,7 @@ from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.inspection.asyncio_tasks import stack_of
+from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.child.running.outcomes import attempts_of
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.errors.cancellation import RunCancellation
-    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
 STUCK_CANCELLATIONS: Final = 3
@@ -82,7 +82,7 @@ class Execution:
         "waits_for_memory_until",
     )
 
-    def __init__(self, claim: Claim, handler: Handler, *, grace_s: float) -> None:
+    def __init__(self, claim: ClaimLike, handler: Handler, *, grace_s: float) -> None:
         task = asyncio.current_task()
         assert task is not None
         self.claim = claim
@@ -152,11 +152,12 @@ class Execution:
         The claim says how much of the total timeout is left, as measured by Redis. Clock
         differences between machines therefore do not affect the result.
         """
-        total_ms = self.claim.spec.total_timeout_ms
+        claim = self.claim
+        total_ms = claim.spec.total_timeout_ms
         timeout_ms = self.timeout_ms
-        if not total_ms:
+        if not total_ms or not isinstance(claim, Claim):
             return clock.monotonic() + timeout_ms / 1000 if timeout_ms else None
-        left_ms = total_ms if self.claim.total_left_ms is None else self.claim.total_left_ms
+        left_ms = total_ms if claim.total_left_ms is None else claim.total_left_ms
         if timeout_ms:
             left_ms = min(left_ms, timeout_ms)
         return clock.monotonic() + left_ms / 1000
@@ -178,8 +179,9 @@ class Execution:
 
     def set_timeout(self, timeout_ms: int) -> None:
         """Stops the run after `timeout_ms`, with the reason "timeout"."""
-        if self.claim.spec.total_timeout_ms and self.claim.total_left_ms is not None:
-            self._total_deadline = clock.monotonic() + self.claim.total_left_ms / 1000
+        left_ms = self.claim.total_left_ms if isinstance(self.claim, Claim) else None
+        if self.claim.spec.total_timeout_ms and left_ms is not None:
+            self._total_deadline = clock.monotonic() + left_ms / 1000
         self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self._on_timeout, 0.0)
 
     def limit_replay(self, seconds: float) -> None:
@@ -187,7 +189,7 @@ class Execution:
 
         After `seconds`, the run is stopped with the task's original stop reason.
         """
-        self._timer = self.task.get_loop().call_later(seconds, self.stop, self.claim.stop_reason)
+        self._timer = self.task.get_loop().call_later(seconds, self.stop, self.earlier_reason)
 
     def pause_timeout(self) -> None:
         """Pauses the timeout while the run waits for a free thread."""
@@ -334,14 +336,19 @@ class Execution:
     @property
     def earlier_reason(self) -> str:
         """In a clean-up run, the reason why the task was stopped. In any other run, ""."""
-        return "" if self.handler.handles_messages else self.claim.stop_reason
+        return self.claim.stop_reason if isinstance(self.claim, Claim) else ""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the run is of a task that is held. See `Claim.is_held`."""
+        return isinstance(self.claim, Claim) and self.claim.is_held
 
     @property
     def is_trying_held_task(self) -> bool:
         """Whether this run is replaying a held task, and has not reached the end of its journal."""
-        if self.handler.handles_messages or self.has_read_journal:
+        if self.has_read_journal:
             return False
-        return self.claim.is_held and (self.ctx is None or run_control.has_unread(self.ctx))
+        return self.is_held and (self.ctx is None or run_control.has_unread(self.ctx))
 
     @property
     def must_stop(self) -> bool:

@@ -52,6 +52,7 @@ from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.process import logs, trace_export
 from coordq.work.process.logs import TASK_LOGGER, claim_fields
+from coordq.work.tasks.calls.claim import Claim, ClaimLike, MessageClaimLike
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
 from coordq.work.tasks.control_exceptions import (
     ContinuedAsNew,
@@ -80,10 +81,10 @@ from coordq.work.worker.child.running.outcomes import Chance
 from coordq.work.worker.child.running.run_cache import CachedRun, RunCache
 
 if TYPE_CHECKING:
+    from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.middleware import AttemptError, Hooks
-    from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.calls.run_cache import WaitAnswer
     from coordq.work.worker.child.claiming.late_options import LateOptions
     from coordq.work.worker.child.claiming.rerouter import Rerouter
@@ -177,7 +178,9 @@ class Executor:
         self.grace_s = grace_s
         self.rerouter: Rerouter | None = None
         """Reroutes tasks with invalid arguments. If None, such tasks become dead letters."""
-        self.reroute_message: Callable[[Any], Awaitable[TaskOutcome | None]] | None = None
+        self.reroute_message: Callable[[MessageClaimLike], Awaitable[TaskOutcome | None]] | None = (
+            None
+        )
         """Passes a message that fails validation on to workers with a different code version.
 
         It returns None if there is no other version left to try.
@@ -186,7 +189,7 @@ class Executor:
         """Requeues tasks that lack their declared options. If None, such tasks run unchanged."""
         self.cache: RunCache | None = None
         """Keeps waiting runs in memory. If None, every suspension unwinds the handler."""
-        self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
+        self.on_failure: Callable[[ClaimLike, TaskOutcome, BaseException], None] | None = None
         """A hook for tests, which is called with the exception of each failed attempt."""
         self.on_journal_read: Callable[[], None] = lambda: None
         """Lets an isolated process tell its worker that the replay of a held task is complete."""
@@ -217,7 +220,7 @@ class Executor:
         self._modes: dict[str, _ExecutionMode] = {}
         current.sources.add(self)
 
-    def context_of(self, claim: Claim) -> Context | None:
+    def context_of(self, claim: CurrentClaim) -> Context | None:
         """Returns the context of a running task, creating it if needed. Any thread may call it."""
         run = self._running.get(claim.key)
         if run is None or run.claim is not claim:
@@ -238,7 +241,7 @@ class Executor:
         for run in self._running.values():
             run.log_stack()
 
-    def claims(self) -> list[Any]:
+    def claims(self) -> list[ClaimLike]:
         """Returns the claims of the tasks and messages that run here, or wait in memory."""
         return [run.claim for run in self._running.values()]
 
@@ -246,14 +249,14 @@ class Executor:
         """Returns whether the claim with this key runs here."""
         return claim_key in self._running
 
-    def extend_timeout(self, claim: Claim, seconds: float) -> None:
+    def extend_timeout(self, claim: CurrentClaim, seconds: float) -> None:
         """Extends a run's timeout by the time spent waiting for a limit or for Redis memory."""
         run = self._running.get(claim.key)
         if run is not None and run.timeout_ms:
             run.extend_timeout(seconds)
             self.on_extended_timeout(seconds)
 
-    def _on_wait_for_memory(self, claim: Claim, seconds: float) -> bool:
+    def _on_wait_for_memory(self, claim: CurrentClaim, seconds: float) -> bool:
         """Extends a run's timeouts while Redis is full. Returns False if the run must stop."""
         run = self._running.get(claim.key)
         if run is None or (run.reason is not None and run.clean_up_left_s() <= 0):
@@ -335,7 +338,7 @@ class Executor:
 
     # -- Running handlers --------------------------------------------------------------------------
 
-    def run(self, claim: Claim) -> Coroutine[Any, Any, TaskOutcome | None]:
+    def run(self, claim: ClaimLike) -> Coroutine[Any, Any, TaskOutcome | None]:
         """Runs a claim's task and returns its outcome; None if the claim was lost.
 
         The handler's exceptions are never propagated. A cancellation that did not come through
@@ -350,19 +353,20 @@ class Executor:
             return run(claim)
         return tracing.tracer.process(claim, mode.handler.agent.name, run)
 
-    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
+    async def _run(self, claim: ClaimLike) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._mode_of(claim)
         if mode is None:
             return self._unknown(claim)
-        if self.late_options is not None and self.late_options.are_missing(claim):
-            return await self.late_options.requeue(claim)
-        if claim.spec.limit_templates:
-            return await self._fill_keys(claim, with_filled_limits)
-        if claim.spec.partly_declared is not None and self.late_options:
-            declared = mode.handler.declared_options
-            fill = partial(self.late_options.with_key_and_delay, declared=declared)
-            return await self._fill_keys(claim, fill)
+        if isinstance(claim, Claim):
+            if self.late_options is not None and self.late_options.are_missing(claim):
+                return await self.late_options.requeue(claim)
+            if claim.spec.limit_templates:
+                return await self._fill_keys(claim, with_filled_limits)
+            if claim.spec.partly_declared is not None and self.late_options:
+                declared = mode.handler.declared_options
+                fill = partial(self.late_options.with_key_and_delay, declared=declared)
+                return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         # Check first, because `set` takes a lock.
         if claim.spec.tenant and not has_served_tenant.is_set():
@@ -439,7 +443,7 @@ class Executor:
         may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
         await run_control.close_writer(ctx, may_write=may_write)
         await run_control.settle_step_limits(ctx)
-        if self._context_backend is not None:
+        if self._context_backend is not None and isinstance(run.claim, Claim):
             await self._context_backend.spending.end_run(run.claim)
         if outcome is not None:
             outcome.units = ctx.spent
@@ -449,7 +453,7 @@ class Executor:
             if outcome.has_clean_up is None and run_control.has_steps_left(ctx):
                 outcome.has_clean_up = True
 
-    async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
+    async def refuse(self, claim: ClaimLike, error: CoordqError) -> TaskOutcome:
         """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
         mode = self._mode_of(claim)
         if mode is None:
@@ -457,7 +461,7 @@ class Executor:
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
         return await self._report_failure(run, outcomes.failed(claim, error, error.code), error)
 
-    def _mode_of(self, claim: Claim) -> _ExecutionMode | None:
+    def _mode_of(self, claim: ClaimLike) -> _ExecutionMode | None:
         key = self.handlers.key_of(claim) if self.handlers.shared else claim.handler_name
         mode = self._modes.get(key)
         if mode is None and key in self.handlers:
@@ -465,7 +469,7 @@ class Executor:
         return mode
 
     @staticmethod
-    def _unknown(claim: Claim) -> TaskOutcome:
+    def _unknown(claim: ClaimLike) -> TaskOutcome:
         # During a deploy, a newer worker may have the handler, so do not fail the task.
         _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
@@ -474,7 +478,7 @@ class Executor:
         """Runs the handler and returns its outcome. Simple handlers take a fast path."""
         handler = mode.handler
         signature = handler.signature
-        if (signature.secret_names or signature.secret_defaults) and not handler.handles_messages:
+        if (signature.secret_names or signature.secret_defaults) and isinstance(run.claim, Claim):
             run.claim.secret_names = signature.secret_names
             run.claim.secret_defaults = signature.secret_defaults
         try:
@@ -484,8 +488,8 @@ class Executor:
             return await self._report_failure(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
-        journal = getattr(run.claim, "journal", None)  # Messages have no journal.
-        if journal is not None and run.claim.stop_reason:
+        journal = run.claim.journal
+        if journal is not None and run.earlier_reason:
             run.limit_replay(CLEAN_UP_S)
         elif journal is not None and journal.stopped_at:
             return await self.refuse(run.claim, outcomes.cleaned_up(run.claim))
@@ -523,10 +527,10 @@ class Executor:
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
         """Returns the outcome of a run whose arguments fail validation."""
-        if run.handler.handles_messages:
+        if not isinstance(run.claim, Claim):
             rerouted = await self.reroute_message(run.claim) if self.reroute_message else None
             return rerouted or outcomes.failed(run.claim, error, error.code)
-        if run.claim.is_held:
+        if run.is_held:
             return outcomes.still_held(run.claim)
         if self.rerouter is None:
             return outcomes.failed(run.claim, error, error.code)
@@ -543,6 +547,7 @@ class Executor:
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
         """Runs a handler whose result counts only when a second agent agrees."""
+        assert isinstance(run.claim, Claim)  # A listener has no `validate_by`.
         body = result_validation.saved_result(run.claim)
         was_saved = body is not None
         last_write = 0
@@ -578,7 +583,7 @@ class Executor:
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
-        if run.reason is None and getattr(run.claim, "journal", None) is not None:
+        if run.reason is None and run.claim.journal is not None:
             await run_control.check_replay(run.ctx or self._context(run))
         if run.must_stop and not run.returned_before_stop:
             return await self._stopped(run)
@@ -744,9 +749,7 @@ class Executor:
         journal. Every worker tries to replay a held task, and a broken worker must not use up the
         task's attempts.
         """
-        if run.handler.handles_messages or not run.claim.is_held:
-            return False
-        return self._has_failed_in_replay(run, error)
+        return run.is_held and self._has_failed_in_replay(run, error)
 
     def _postpone_clean_up(self, run: Execution, error: BaseException) -> TaskOutcome:
         """Postpones a stopped task whose replay failed before it could clean up.
@@ -756,7 +759,7 @@ class Executor:
         run.mark_ended()
         fields = claim_fields(run.claim)
         _log.warning("%s cleans up later: its replay has failed", run, exc_info=error, extra=fields)
-        if run.claim.is_held:
+        if run.is_held:
             return outcomes.still_held(run.claim, may_pass=True)
         return outcomes.snoozed(run.claim, CLEAN_UP_SNOOZE_S, because="its replay has failed")
 
@@ -823,7 +826,7 @@ class Executor:
         Returns None if the run cannot have steps.
         """
         backend = self._context_backend
-        if backend is None or run.handler.handles_messages:
+        if backend is None or not isinstance(run.claim, Claim):
             return None
         cancellation = run.cancellation
         if cancellation is None:  # The run was stopped before its context was created.
@@ -862,7 +865,7 @@ class Executor:
         if isinstance(wait, JournalMismatch):
             # Log a warning only when the task first becomes held. Every worker later tries to
             # replay a held task, so log those mismatches as INFO to avoid repeating the warning.
-            level = logging.INFO if run.claim.is_held else logging.WARNING
+            level = logging.INFO if run.is_held else logging.WARNING
             message = printable(str(wait.error))
             _log.log(level, "%s is held: %s", run, message, extra=claim_fields(run.claim))
             return outcomes.held(run.claim, wait)
@@ -954,7 +957,7 @@ def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> HandlerTabl
     return HandlerTable(handler for agent in agents for handler in handlers_and_listeners(agent))
 
 
-def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
+def _bind(handler: Handler, claim: ClaimLike) -> dict[str, Any]:
     """Parses and validates a claim's arguments for its handler.
 
     A value such as `zip=10115` on the command line can be a number or a string. If validation

@@ -62,7 +62,7 @@ from coordq.work.tasks.stored_waits import dump_wait
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
-    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.calls.claim import ClaimLike
 
 Chance = Callable[[], float]
 """Returns a random number from 0 to 1, for the jitter of a backoff."""
@@ -92,12 +92,12 @@ class BatchResultCountMismatch(Exception):
     """The result of a batch does not have one entry for each task."""
 
 
-def attempts_of(claim: Claim, handler: Handler) -> int:
+def attempts_of(claim: ClaimLike, handler: Handler) -> int:
     """Returns the task's `max_attempts`, falling back on the handler's and then the default."""
     return claim.spec.max_attempts or handler.options.max_attempts or MAX_ATTEMPTS
 
 
-def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
+def snoozed(claim: ClaimLike, seconds: float, *, because: str) -> TaskOutcome:
     """Returns an outcome that postpones the task without using up an attempt.
 
     `because` is the reason, which users see in `coordq why`.
@@ -106,14 +106,14 @@ def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
     return TaskOutcome("snooze", claim.id, claim.fence, reason, _ms(seconds))
 
 
-def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
+def suspended(claim: ClaimLike, wait: Suspended) -> TaskOutcome:
     """Returns an outcome that frees the task's slot until its wait ends or times out."""
     text = dump_wait(wait, claim.id, claim.journal)
     # A `timeout_ms` of 0 means that the wait has no timeout.
     return TaskOutcome("suspend", claim.id, claim.fence, text, wait.timeout_ms)
 
 
-def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
+def held(claim: ClaimLike, mismatch: JournalMismatch) -> TaskOutcome:
     """Returns an outcome that holds the task until a worker's code matches its journal."""
     # The description may quote the handler's error, so it is sanitized like any error message.
     problem = stored_message(str(mismatch.facts["problem"]))
@@ -122,7 +122,7 @@ def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
     return TaskOutcome("hold", claim.id, claim.fence, body, delay_ms)
 
 
-def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
+def still_held(claim: ClaimLike, *, may_pass: bool = False) -> TaskOutcome:
     """Returns an outcome that keeps a task held, because this worker could not replay it either.
 
     The task's stored error stays unchanged.
@@ -133,7 +133,7 @@ def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
     return TaskOutcome("hold", claim.id, claim.fence, delay_ms=HELD_RETRY_MS if may_pass else 0)
 
 
-def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
+def of_step_retry(claim: ClaimLike, retry: StepRetry) -> TaskOutcome:
     """Returns an outcome that retries a step, without using up one of the task's attempts."""
     if retry.has_paused_limit:
         return snoozed(claim, retry.delay_s, because=f"its step {retry.key!r} raised RateLimited")
@@ -144,7 +144,7 @@ def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
     return TaskOutcome("retry", claim.id, claim.fence, body, _ms(retry.delay_s), is_of_step=True)
 
 
-def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
+def of_wait(claim: ClaimLike, wait: Suspended) -> TaskOutcome:
     """Returns the outcome of a run that suspended for a wait, a step retry or a step's limit."""
     if isinstance(wait, Parked):
         reason = f"its step {wait.key!r} had to wait for limit {wait.name!r}".encode()
@@ -152,22 +152,22 @@ def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
     return of_step_retry(claim, wait) if isinstance(wait, StepRetry) else suspended(claim, wait)
 
 
-def released(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
+def released(claim: ClaimLike, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
     """Returns an outcome that puts the task first in its queue, and refunds its attempt."""
     return TaskOutcome("release", claim.id, claim.fence, because.encode())
 
 
-def interrupted(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
+def interrupted(claim: ClaimLike, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
     """Returns an outcome that releases a started task. Its events show the interruption."""
     return TaskOutcome("release", claim.id, claim.fence, because.encode(), is_interrupted=True)
 
 
-def cancelled(claim: Claim, why: str) -> TaskOutcome:
+def cancelled(claim: ClaimLike, why: str) -> TaskOutcome:
     """Returns the outcome of a cancelled task."""
     return TaskOutcome("cancelled", claim.id, claim.fence, error_body(Cancelled(why), "cancelled"))
 
 
-def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
+def failed(claim: ClaimLike, error: BaseException, reason: str) -> TaskOutcome:
     """Returns an outcome that makes the task a dead letter."""
     # An error may name the step from which to retry the task. Search the chain of causes too,
     # because the handler may have wrapped that error in its own.
@@ -179,7 +179,7 @@ def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
 
 
 def of_error(
-    claim: Claim,
+    claim: ClaimLike,
     handler: Handler,
     error: BaseException,
     *,
@@ -208,7 +208,7 @@ def of_error(
 
 
 def _postponed(
-    claim: Claim, error: Snooze | RateLimited, raised_by: str = "its handler"
+    claim: ClaimLike, error: Snooze | RateLimited, raised_by: str = "its handler"
 ) -> TaskOutcome:
     """Returns an outcome that postpones the task. `RateLimited` also pauses a limit."""
     if isinstance(error, Snooze):
@@ -266,7 +266,7 @@ def result_too_large(handler: Handler, size: int, max_bytes: int) -> PayloadTooL
     )
 
 
-def cleaned_up(claim: Claim) -> Refused:
+def cleaned_up(claim: ClaimLike) -> Refused:
     """Returns the error for retrying a task whose clean-up steps have undone its work."""
     return Refused(
         f"Task {claim.id} cannot continue, because it was stopped and has run its clean-up steps. "

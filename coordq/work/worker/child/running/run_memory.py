@@ -10,10 +10,10 @@ import asyncio
 import os
 import weakref
 from contextvars import Context
-from typing import Any, Final
+from typing import Final
 
 from coordq.base.handler_state import current_claims
-from coordq.work.tasks.calls.claim import Claim, without_data
+from coordq.work.tasks.calls.claim import Claim, ClaimLike, without_data
 from coordq.work.tasks.values.secret_arguments import secrets_of
 
 SMALL_BYTES: Final = 16 * 1024
@@ -21,7 +21,7 @@ SMALL_BYTES: Final = 16 * 1024
 CHECK_AFTER_S: Final = 0.01
 
 
-class RunClaims(list[Any]):
+class RunClaims(list[ClaimLike]):
     """The list of a run's claims, which is stored in the context variable `current_claims`.
 
     This list can outlive the run by hours, because objects such as pooled connections may keep a

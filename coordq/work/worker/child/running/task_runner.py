@@ -31,7 +31,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.handlers.replay.identity import running_task
-from coordq.work.tasks.calls.claim import Claim, ClaimResult
+from coordq.work.tasks.calls.claim import Claim, ClaimLike, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import start_suspect
@@ -67,13 +67,13 @@ Commit = Callable[[ActiveClaim, TaskOutcome], None]
 class TaskExecutorProtocol(Protocol):
     """The part of an executor that a task runner uses."""
 
-    async def run(self, claim: Any, /) -> TaskOutcome | None:
+    async def run(self, claim: ClaimLike, /) -> TaskOutcome | None:
         """Runs a claim's handler and returns the outcome. None means to release the task."""
 
     def cancel(self, claim_key: str, reason: Any, /) -> Any:
         """Tells a claim's handler to stop. `reason` is one of the `stop_reasons`."""
 
-    async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
+    async def refuse(self, claim: Claim, error: CoordqError, /) -> TaskOutcome:
         """Ends a claim whose arguments cannot be loaded, or whose result cannot be stored."""
 
 
