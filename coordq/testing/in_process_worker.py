@@ -24,7 +24,7 @@ from coordq.work.tasks.catalog import cache as async_cache
 from coordq.work.tasks.catalog._sync import cache as sync_cache
 from coordq.work.worker.child.startup.loader import distinct_agents
 from coordq.work.worker.child_process import ChildProcess
-from coordq.work.worker.ipc import Message
+from coordq.work.worker.ipc import ChildEvent
 from coordq.work.worker.settings import WorkerSettings, unique_name
 from coordq.work.worker.worker import Worker
 
@@ -193,9 +193,9 @@ class _WorkerThread(Worker):
         except BaseException as error:  # noqa: BLE001 - raised by `start` or `stop`
             self.ended.set_exception(error)
 
-    def _on_message(self, child: ChildProcess, message: Message) -> None:
+    def _on_message(self, child: ChildProcess, message: ChildEvent) -> None:
         super()._on_message(child, message)
-        if message.get("event") == "ready" and not self._serving.done():
+        if message["event"] == "ready" and not self._serving.done():
             # Clear the catalog caches, so that the test's next enqueue sees this worker's tasks.
             async_cache.clear_caches()
             sync_cache.clear_caches()

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection
 
 from coordq.base import metrics
-from coordq.work.worker.ipc import Message
+from coordq.work.worker.ipc import MetricsEvent
 from coordq.work.worker.recycling import rss_mb
 
 
@@ -17,7 +17,7 @@ class ChildMetrics:
         send: Sends a message to the parent.
     """
 
-    def __init__(self, send: Callable[[Message], None]) -> None:
+    def __init__(self, send: Callable[[MetricsEvent], None]) -> None:
         metrics.records_runs = True
         self._send = send
         self._sent: dict[tuple[str, metrics.Labels], list[float]] = {}
@@ -43,5 +43,6 @@ class ChildMetrics:
         before_s = self._cpu_s
         times = os.times()
         self._cpu_s = times.user + times.system + times.children_user + times.children_system
-        usage = {"cpu_s": self._cpu_s - before_s, "memory_mb": rss_mb()}
-        self._send({"event": "metrics", "changes": metrics.changes(self._sent), **usage})
+        cpu_s = self._cpu_s - before_s
+        changes = metrics.changes(self._sent)
+        self._send({"event": "metrics", "changes": changes, "cpu_s": cpu_s, "memory_mb": rss_mb()})

@@ -38,7 +38,7 @@ from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters
 from coordq.work.worker.blocked_timeouts import timeout_outcome
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
-from coordq.work.worker.ipc import Message, load_call
+from coordq.work.worker.ipc import ChildEvent, load_call
 from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import (
     BUCKETS,
@@ -117,7 +117,7 @@ class ChildPool:
     settings: WorkerSettings
     worker: str
     engine: AsyncEngine
-    on_message: Callable[[ChildProcess, Message], None]
+    on_message: Callable[[ChildProcess, ChildEvent], None]
     on_change: Callable[[], None]
     on_failure: Callable[[BaseException], None] | None = None
     spawn: SpawnChild = ChildProcess.spawn
@@ -218,18 +218,18 @@ class ChildPool:
 
     async def _listen(self, child: ChildProcess) -> None:  # noqa: C901 - one case for each event
         async for message in child.messages():
-            match message.get("event"):
+            match message["event"]:
                 case "ready":
                     child.agents = message["agents"]
                     child.queues = message["queues"]
                     child.code_version = message.get("code_version", "")
-                    child.release = message.get("release", "")
+                    child.release = message["release"]
                     child.retry_rules = message.get("retry_rules", {})
                     if child.phase is ChildPhase.STARTING:
                         child.phase = ChildPhase.SERVING
                     self.ever_served = True
                 case "broken":
-                    child.load_error = str(message["message"])
+                    child.load_error = message["message"]
                 case "bye":
                     child.exit_announced = True
                 case "retiring":
@@ -272,8 +272,8 @@ class ChildPool:
         - If stuck runs fill all of the worker's slots, no new work can start. A handler that waits
           for other work could then wait forever, so its child is stopped.
         """
-        reports = {child: child.slots_report or {} for child in self.children}
-        lingering = [child for child, report in reports.items() if report.get("neighbours")]
+        reports = {child: child.slots_report for child in self.children if child.slots_report}
+        lingering = [child for child in reports if child.neighbours]
         for child in lingering:
             child.stuck_since = child.stuck_since or clock.monotonic()
         # Stop the most recently stuck children, so that the older ones can finish their long tasks.
@@ -283,7 +283,7 @@ class ChildPool:
         for child in lingering[most:]:
             reason = f"the worker had {most} such processes already"
             child.send({"do": "end-stuck", "reason": reason})
-        tasks = sum(len(report.get("stuck", ())) for report in reports.values())
+        tasks = sum(len(report["stuck"]) for report in reports.values())
         messages = sum(report.get("stuck_messages", 0) for report in reports.values())
         if max(tasks, messages) >= self.settings.concurrency * self.settings.processes:
             reason = "no slot was left for the work that another handler waited for"

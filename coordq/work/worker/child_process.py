@@ -19,7 +19,13 @@ from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
 from coordq.work.tasks.queues.worker_info import ChildInfo
-from coordq.work.worker.ipc import IPCConnection, Message
+from coordq.work.worker.ipc import (
+    ChildEvent,
+    IPCConnection,
+    ParentCommand,
+    SlotsEvent,
+    StartCommand,
+)
 from coordq.work.worker.recycling import resident_bytes
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import (
@@ -85,14 +91,14 @@ class ChildProcess:
         """Whether the child has sent "bye", which shows that an exit code of 0 is intentional."""
         self.cancels_sent: set[tuple[str, str]] = set()
         """The (reason, claim key) of each cancellation that was sent to the child."""
-        self.slots_report: Message | None = None
+        self.slots_report: SlotsEvent | None = None
         """The child's last "slots" message, sent when it is being replaced or has a stuck run."""
         self.isolated_pids: set[int] = set()
         """The PIDs of the child's isolated task processes. Each is a session leader."""
         self.calls_after_exit: list[Call[None]] = []
         """Redis calls that store the outcomes of stuck runs, to be sent after the child exits."""
         self._process: subprocess.Popen[bytes]
-        self._ipc: IPCConnection | None = None
+        self._ipc: IPCConnection[ParentCommand, ChildEvent] | None = None
 
     @classmethod
     async def spawn(
@@ -117,9 +123,7 @@ class ChildProcess:
         child._process = start_process(command, descriptors, settings)
         theirs.close()
         child._ipc = IPCConnection(ours)
-        log_name = child.log_name
-        start = {"settings": settings.to_dict(), "log_name": log_name, "parent_pid": os.getpid()}
-        child.send({"do": "start", **start})
+        child.send(start_command(settings, child.log_name))
         return child
 
     @property
@@ -137,15 +141,20 @@ class ChildProcess:
         """Whether the child is starting or serving."""
         return self.phase in {ChildPhase.STARTING, ChildPhase.SERVING}
 
-    def send(self, message: Message) -> None:
+    @property
+    def neighbours(self) -> dict[str, str]:
+        """The other runs that a child with a stuck run waits for, as names by ID."""
+        return self.slots_report.get("neighbours", {}) if self.slots_report else {}
+
+    def send(self, message: ParentCommand) -> None:
         """Sends the child a message, unless it has exited."""
         if self._ipc is not None and self.phase is not ChildPhase.EXITED:
             self._ipc.send(message)
 
-    def messages(self) -> AsyncIterator[Message]:
+    def messages(self) -> AsyncIterator[ChildEvent]:
         """Yields the child's messages until its socket is closed."""
         assert self._ipc is not None
-        return self._ipc.messages()
+        return self._ipc.messages("event")
 
     def end_messages(self) -> None:
         """Ends the `messages` iterator after the child has exited.
@@ -246,7 +255,7 @@ class ChildProcess:
             running=running,
             memory_bytes=0 if has_exited else self._memory_bytes(),
             stuck=report["stuck"] if report else None,
-            neighbours=(report.get("neighbours") or None) if report else None,
+            neighbours=self.neighbours or None,
         )
 
 
@@ -258,6 +267,16 @@ def _environment(worker: WorkerSettings) -> dict[str, str]:
         return settings.environment()
     values = parse(worker.url, namespace=worker.namespace).as_settings()
     return settings.environment(**settings.override_variables(values))
+
+
+def start_command(settings: WorkerSettings, log_name: str) -> StartCommand:
+    """Returns the first message to a process that `start_process` has started."""
+    return {
+        "do": "start",
+        "settings": settings.to_dict(),
+        "log_name": log_name,
+        "parent_pid": os.getpid(),
+    }
 
 
 def start_process(

@@ -55,6 +55,7 @@ def set_up_process(sock: socket.socket) -> WorkerSettings | None:
     start = ipc.receive(sock)
     if start is None:
         return None
+    assert start["do"] == "start"
     exit_deadline.set_on_parent_exit(start["parent_pid"], ORPHAN_EXIT_S)
     settings = WorkerSettings.from_dict(start["settings"])
     log_name = start["log_name"]

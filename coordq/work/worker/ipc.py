@@ -3,38 +3,9 @@
 The kernel closes the socket when either process ends, even after a crash. A child that reads
 end-of-file has lost its parent, so it releases its claims and exits.
 
-The parent sends `{"do": <command>, ...}`:
-
-- `start`: The first message, with the `settings` and the child's name in logs.
-- `cancel`: Stop the handler of the claim whose key is `member`, for the given `reason`.
-- `drain`: Stop claiming, finish the running tasks, and exit. With `share_slots`, report the
-  occupied slots for a successor. With `whole_worker`, set `ctx.draining`.
-- `stop`: Cancel the running tasks, release their claims, and exit.
-- `end-stuck`: Like `stop`, but only if a run is still stuck. Includes a `reason`.
-- `ping`: Reply with `pong` and the same `id`, to show that the event loop is running.
-- `clock`: Redis's clock has jumped, so adopt the new `offset_ms`.
-- `dump`: Log the stacks of the async handlers.
-- `reserve`: Leave the slots unused that older children still occupy with `tasks` and `listeners`.
-- `claim`: Claim now, because this worker may now try some held tasks.
-- `check`: With `--burst`, reply with `idle` and the same `round` once there is no work.
-
-The child sends `{"event": <name>, ...}`:
-
-- `ready`: The application is loaded. Includes its agents, queues and schedules.
-- `broken`: The application cannot be loaded, for the reason in `message`, and the child exits.
-  Includes `address` and `settings` if the application sets another Redis or namespace.
-- `imported`: The child or an isolated process took `seconds` to import the application.
-- `isolated`: The isolated process `pid` has started, and must be killed if this child dies.
-- `isolated-ended`: The isolated process `pid` has exited or was killed.
-- `pong`: The reply to `ping`.
-- `metrics`: The `changes` to the child's metrics, for the health port.
-- `retiring`: The child is draining for the given `reason`, and needs a replacement.
-- `slots`: The slots in use by `tasks` and `listeners`, and the IDs of `stuck` tasks. If a run is
-  stuck, `neighbours` lists the other runs that the child waits for before it exits.
-- `call-after-exit`: A Redis `call` that stores an outcome, to be sent after the child has exited.
-- `idle`: The child has no tasks and finds none. `started` counts all tasks that it has started.
-- `shutdown`: RQ's shutdown command has arrived, so the whole worker should drain.
-- `bye`: The child is exiting intentionally.
+The parent sends a `ParentCommand`, and the child a `ChildEvent`. Their fields are not validated.
+mypy accepts any key in `message.get(key)`, so give the result to a typed variable or parameter.
+A renamed field is then an error there too.
 """
 
 from __future__ import annotations
@@ -43,22 +14,268 @@ import asyncio
 import json
 import socket
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Generic, Literal, NotRequired, TypedDict, TypeVar, cast
 
 from coordq.base.background_tasks import wait_for_event
 from coordq.base.json_fields import read_json
+from coordq.base.metrics import Change
 from coordq.engine.call import Call
 
 LINE_MAX: Final = 4 * 1024 * 1024
 """The maximum message size in bytes, which is enough for thousands of task names."""
 READ_BYTES: Final = 64 * 1024
 
-Message = dict[str, Any]
+
+# -- Commands from the parent ----------------------------------------------------------------------
 
 
-def parse(line: bytes) -> Message | None:
+class StartCommand(TypedDict):
+    """The first message to a child, or to the template process of `--preload`.
+
+    A forked child gets its `name`, and inherits the `settings` and `parent_pid` of its template.
+    """
+
+    do: Literal["start"]
+    log_name: str
+    settings: NotRequired[dict[str, Any]]
+    parent_pid: NotRequired[int]
+    name: NotRequired[str]
+
+
+class CancelCommand(TypedDict):
+    """Stop the handler of the claim whose key is `member`."""
+
+    do: Literal["cancel"]
+    member: str
+    reason: str
+
+
+class DrainCommand(TypedDict):
+    """Stop claiming, finish the running tasks, and exit."""
+
+    do: Literal["drain"]
+    share_slots: NotRequired[bool]
+    """Whether to report the occupied slots for a successor."""
+    whole_worker: NotRequired[bool]
+    """Whether to set `ctx.draining`."""
+
+
+class EndStuckCommand(TypedDict):
+    """Like `stop`, but only if a run is still stuck."""
+
+    do: Literal["end-stuck"]
+    reason: str
+
+
+class PingCommand(TypedDict):
+    """Reply with `pong` and the same `id`, to show that the event loop is running."""
+
+    do: Literal["ping"]
+    id: str
+
+
+class ClockCommand(TypedDict):
+    """Redis's clock has jumped, so adopt the new offset."""
+
+    do: Literal["clock"]
+    offset_ms: int
+
+
+class ReserveCommand(TypedDict):
+    """Leave the slots unused that older children still occupy."""
+
+    do: Literal["reserve"]
+    tasks: int
+    listeners: dict[str, int]
+
+
+class CheckCommand(TypedDict):
+    """With `--burst`, reply with `idle` and the same `round` once there is no work."""
+
+    do: Literal["check"]
+    round: int
+
+
+class PlainCommand(TypedDict):
+    """A command without arguments.
+
+    - `stop`: Cancel the running tasks, release their claims, and exit.
+    - `dump`: Log the stacks of the async handlers.
+    - `claim`: Claim now, because this worker may now try some held tasks.
+    """
+
+    do: Literal["stop", "dump", "claim"]
+
+
+ParentCommand = (
+    StartCommand
+    | CancelCommand
+    | DrainCommand
+    | EndStuckCommand
+    | PingCommand
+    | ClockCommand
+    | ReserveCommand
+    | CheckCommand
+    | PlainCommand
+)
+
+
+# -- Events from a child ---------------------------------------------------------------------------
+
+
+class ReadyEvent(TypedDict):
+    """The application is loaded. A child that runs RQ jobs leaves out the optional fields."""
+
+    event: Literal["ready"]
+    agents: list[dict[str, Any]]
+    profiles: list[dict[str, Any]]
+    """The metadata of each of the `agents`, in the same order."""
+    queues: list[str]
+    release: str
+    schedules: dict[str, str]
+    modules: dict[str, dict[str, str]]
+    groups: Sequence[Sequence[str]]
+    """The fields of each `GroupVersion` that the child's listeners have joined."""
+    example: str
+    """With `--reload`, a command that enqueues one of the tasks. Otherwise it is empty."""
+    named_queues: NotRequired[list[str]]
+    code_version: NotRequired[str]
+    retry_rules: NotRequired[dict[str, dict[str, str]]]
+    visibilities_s: NotRequired[list[float]]
+
+
+class BrokenEvent(TypedDict):
+    """The application cannot be loaded, for the reason in `message`, and the child exits.
+
+    Includes `address` and `settings` if the application sets another Redis or namespace.
+    """
+
+    event: Literal["broken"]
+    message: str
+    code: NotRequired[str]
+    address: NotRequired[dict[str, Any]]
+    settings: NotRequired[dict[str, str]]
+
+
+class ImportedEvent(TypedDict):
+    """The child or an isolated process took `seconds` to import the application."""
+
+    event: Literal["imported"]
+    seconds: float
+
+
+class IsolatedEvent(TypedDict):
+    """An isolated process has started or ended. In between, it must be killed if the child dies."""
+
+    event: Literal["isolated", "isolated-ended"]
+    pid: int
+
+
+class PongEvent(TypedDict):
+    """The reply to `ping`."""
+
+    event: Literal["pong"]
+    id: str
+
+
+class MetricsEvent(TypedDict):
+    """The changes to the child's metrics, for the health port."""
+
+    event: Literal["metrics"]
+    changes: list[Change]
+    cpu_s: float
+    """The CPU time used since the last report."""
+    memory_mb: float
+
+
+class RetiringEvent(TypedDict):
+    """The child is draining, and needs a replacement."""
+
+    event: Literal["retiring"]
+    reason: str
+
+
+class SlotsEvent(TypedDict):
+    """The slots in use by tasks and listeners. The optional fields are sent if a run is stuck."""
+
+    event: Literal["slots"]
+    tasks: int
+    listeners: dict[str, int]
+    stuck: list[str]
+    """The IDs of the stuck tasks."""
+    stuck_messages: NotRequired[int]
+    neighbours: NotRequired[dict[str, str]]
+    """The other runs that the child waits for before it exits, as names by ID."""
+    has_waits: NotRequired[bool]
+    """Whether any of the `neighbours` is in a blocking wait."""
+
+
+class DumpedCall(TypedDict):
+    """A Lua script call whose arguments are in Base64."""
+
+    script: str
+    shard: int
+    args: list[str]
+    paged: bool
+
+
+class CallAfterExitEvent(TypedDict):
+    """A Redis call that stores an outcome, to be sent after the child has exited."""
+
+    event: Literal["call-after-exit"]
+    call: DumpedCall
+
+
+class IdleEvent(TypedDict):
+    """The child has no tasks and finds none. `started` counts all tasks that it has started."""
+
+    event: Literal["idle"]
+    round: int
+    started: int
+
+
+class PlainEvent(TypedDict):
+    """An event without details.
+
+    - `shutdown`: RQ's shutdown command has arrived, so the whole worker should drain.
+    - `bye`: The child is exiting intentionally.
+    """
+
+    event: Literal["shutdown", "bye"]
+
+
+ChildEvent = (
+    ReadyEvent
+    | BrokenEvent
+    | ImportedEvent
+    | IsolatedEvent
+    | PongEvent
+    | MetricsEvent
+    | RetiringEvent
+    | SlotsEvent
+    | CallAfterExitEvent
+    | IdleEvent
+    | PlainEvent
+)
+
+
+class ForkStatus(TypedDict, total=False):
+    """With `--preload`, reports first the PID of a forked process, and later its exit code."""
+
+    pid: int
+    exit_code: int
+
+
+# -- Sending and receiving -------------------------------------------------------------------------
+
+Message = ParentCommand | ChildEvent | ForkStatus
+SentT = TypeVar("SentT", bound=Message)
+ReceivedT = TypeVar("ReceivedT", bound=Message)
+
+
+def parse(line: bytes) -> dict[str, Any] | None:
     """Parses one line into a message. Returns None unless the line is a JSON object."""
     try:
         message = read_json(line)
@@ -72,20 +289,20 @@ def encode(message: Message) -> bytes:
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
 
 
-def dump_call(call: Call[Any]) -> Message:
+def dump_call(call: Call[Any]) -> DumpedCall:
     """Serializes a Lua script call, so that the other process can send it to Redis."""
     args = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in call.args]
     encoded = [b64encode(arg).decode() for arg in args]
     return {"script": call.script, "shard": call.shard, "args": encoded, "paged": call.paged}
 
 
-def load_call(dumped: Message) -> Call[None]:
+def load_call(dumped: DumpedCall) -> Call[None]:
     """Rebuilds a call from the result of `dump_call`. Its reply will be ignored."""
     args = tuple(b64decode(arg) for arg in dumped["args"])
     return Call(dumped["script"], dumped["shard"], args, lambda _: None, paged=dumped["paged"])
 
 
-def receive(sock: socket.socket) -> Message | None:
+def receive(sock: socket.socket) -> ParentCommand | None:
     """Reads the parent's first message to a child, without an event loop.
 
     Returns None at end-of-file.
@@ -97,7 +314,7 @@ def receive(sock: socket.socket) -> Message | None:
         if not byte or len(line) > LINE_MAX:
             return None
         line += byte
-    return parse(bytes(line))
+    return cast("ParentCommand | None", parse(bytes(line)))
 
 
 def send(sock: socket.socket, message: Message) -> None:
@@ -106,7 +323,7 @@ def send(sock: socket.socket, message: Message) -> None:
         sock.sendall(encode(message))
 
 
-class IPCConnection:
+class IPCConnection(Generic[SentT, ReceivedT]):
     """One end of the socket, on a running event loop.
 
     It does not use asyncio's transports, which discard unread data after any error. Sending to a
@@ -126,7 +343,7 @@ class IPCConnection:
         self._is_reading = True
         self._loop.add_reader(self._fd, self._read)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: SentT) -> None:
         """Sends a message without waiting. Does nothing if either end is closed."""
         self._unsent += encode(message)
         self._write()
@@ -179,12 +396,18 @@ class IPCConnection:
             if not self._read():
                 self._stop_reading()
 
-    async def messages(self) -> AsyncIterator[Message]:
-        """Yields messages from the other process until the connection is closed."""
+    async def messages(self, tag: str = "") -> AsyncIterator[ReceivedT]:
+        """Yields messages from the other process until the connection is closed.
+
+        Args:
+            tag: The key that names a message's kind. Objects without it are skipped, because a
+                handler may write to the wrong file descriptor.
+        """
         with suppress(ValueError):  # `readline` rejects a line that is longer than LINE_MAX.
             while (line := await self._received.readline()).endswith(b"\n"):
-                if (message := parse(line)) is not None:
-                    yield message
+                message = parse(line)
+                if message is not None and (not tag or tag in message):
+                    yield cast("ReceivedT", message)
 
     async def flush(self, timeout_s: float = 1.0) -> None:
         """Waits until all messages are sent, at most `timeout_s`."""

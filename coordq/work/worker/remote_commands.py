@@ -11,13 +11,13 @@ import json
 import logging
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
-from coordq.work.worker.ipc import Message, parse
+from coordq.work.worker.ipc import parse
 
 if TYPE_CHECKING:  # The sync client imports this module, and must not load the async engine.
     from coordq.engine.async_engine import AsyncEngine
@@ -30,7 +30,7 @@ _log = logging.getLogger("coordq.worker")
 
 
 async def listen(
-    engine: AsyncEngine, shard: int, *, worker: str, handle: Callable[[Message], None]
+    engine: AsyncEngine, shard: int, *, worker: str, handle: Callable[[dict[str, Any]], None]
 ) -> None:
     """Calls `handle` with each command that arrives on one shard, until cancelled."""
     key = keys.inbox(keys.root(engine.namespace, shard), worker)
@@ -61,7 +61,7 @@ def reply_inbox_name(command_id: str) -> str:
     return f"order.{command_id}"
 
 
-def reply_to_command(command_id: str, message: Message) -> Call[int]:
+def reply_to_command(command_id: str, message: dict[str, Any]) -> Call[int]:
     """Returns the call that replies to a command. Its result is the number of unread replies."""
     text = json.dumps(message, separators=(",", ":"))
     return Call("spawner/reply_to_command", 0, (command_id, text, COMMAND_TTL_MS), int)

@@ -49,7 +49,7 @@ from coordq.work.worker.child_pool import ChildPool, SpawnChild
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.held_tasks import HeldTasks
-from coordq.work.worker.ipc import Message
+from coordq.work.worker.ipc import BrokenEvent, ChildEvent, ReadyEvent
 from coordq.work.worker.preload.import_cost import ImportCost
 from coordq.work.worker.preload.templates import TemplateProcesses
 from coordq.work.worker.recycling import rss_mb
@@ -391,7 +391,7 @@ class Worker:
         elif not self._settings.reload or self._has_url_conflict:
             self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
 
-    def _on_broken(self, child: ChildProcess, message: Message) -> None:
+    def _on_broken(self, child: ChildProcess, message: BrokenEvent) -> None:
         """Handles a child that cannot load the application."""
         self._templates.retire_template_of(child)  # the next import may succeed
         address = message.get("address")
@@ -422,8 +422,8 @@ class Worker:
         }
         return not any(was_given[name] for name in address)
 
-    def _on_message(self, child: ChildProcess, message: Message) -> None:
-        match message.get("event"):
+    def _on_message(self, child: ChildProcess, message: ChildEvent) -> None:
+        match message["event"]:
             case "ready":
                 self._on_ready(child, message)
             case "metrics":
@@ -443,7 +443,7 @@ class Worker:
                 children = self._child_pool.children
                 self._burst.on_idle(child, message["round"], message["started"], children)
 
-    def _on_ready(self, child: ChildProcess, ready: Message) -> None:
+    def _on_ready(self, child: ChildProcess, ready: ReadyEvent) -> None:
         """Publishes the agents, listeners and schedules that a child has loaded."""
         self._log_agents(child)
         if child.index == 0:
@@ -499,7 +499,7 @@ class Worker:
         for child in self._child_pool.serving:
             child.send({"do": "claim"})
 
-    def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
+    def _watch_listeners(self, child: ChildProcess, ready: ReadyEvent) -> None:
         """Starts the heartbeats for the consumer groups of a child's listeners, if it has any."""
         shards = range(self._engine.shards)
         if self._listeners is None:
@@ -533,7 +533,7 @@ class Worker:
             queues += f", in strict order (with --queues {in_turns} they take turns)"
         _log.info("%s serves: %s from %s", child.label, agents, queues)
 
-    def _handle(self, message: Message) -> None:
+    def _handle(self, message: dict[str, Any]) -> None:
         """Carries out a command that came through Redis."""
         match message.get("do"):
             case "cancel":

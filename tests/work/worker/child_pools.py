@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from coordq import Agent, Client
 from coordq.engine.async_engine import AsyncEngine
@@ -39,6 +39,7 @@ READY: dict[str, Any] = {
     "agents": [],
     "profiles": [],
     "queues": ["default"],
+    "release": "",
     "schedules": {},
     "modules": {},
     "groups": [],
@@ -63,7 +64,7 @@ class SilentChild(ChildThread):
 
     def say(self, **message: Any) -> None:
         """Sends a message to the parent."""
-        ipc.send(self._peer, message)
+        ipc.send(self._peer, cast("ipc.ChildEvent", message))
 
     async def serve(self, **fields: Any) -> None:
         """Reports that it is ready, and waits until the parent knows that."""
@@ -72,7 +73,7 @@ class SilentChild(ChildThread):
 
     def heard(self) -> list[str]:
         """Returns the commands that the parent has sent since the last call."""
-        commands = []
+        commands: list[str] = []
         with suppress(BlockingIOError):
             while message := ipc.receive(self._peer):
                 commands.append(message["do"])

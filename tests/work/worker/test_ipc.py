@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from typing import Any
 
 import pytest
 
 from coordq.work.worker import ipc
 from coordq.work.worker.ipc import IPCConnection, Message
+
+Connection = IPCConnection[Any, Message]
 
 
 def test_messages_arrive_whole_and_in_order() -> None:
@@ -17,7 +20,7 @@ def test_messages_arrive_whole_and_in_order() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        here, there = IPCConnection(ours), IPCConnection(theirs)
+        here, there = Connection(ours), Connection(theirs)
         here.send(large)
         here.send({"do": "drain"})
         received = []
@@ -37,7 +40,7 @@ def test_messages_end_when_the_other_process_ends() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        there = IPCConnection(theirs)
+        there = Connection(theirs)
         ours.sendall(b'{"do": "drain"}\n{"do": "st')
         ours.close()
         received = [message async for message in there.messages()]
@@ -52,10 +55,10 @@ def test_invalid_line_is_skipped() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        there = IPCConnection(theirs)
-        ours.sendall(b'hello\n[1]\n\xff\n{"do": "stop"}\n')
+        there = Connection(theirs)
+        ours.sendall(b'hello\n[1]\n\xff\n{"level": "info"}\n{"do": "stop"}\n')
         ours.close()
-        received = [message async for message in there.messages()]
+        received = [message async for message in there.messages("do")]
         there.close()
         return received
 
@@ -67,7 +70,7 @@ def test_sending_to_a_dead_process_does_nothing() -> None:
 
     async def talk() -> None:
         ours, theirs = socket.socketpair()
-        here = IPCConnection(ours)
+        here = Connection(ours)
         theirs.close()
         for _ in range(3):
             here.send({"event": "idle"})
@@ -80,11 +83,11 @@ def test_sending_to_a_dead_process_does_nothing() -> None:
 def test_receive_reads_one_line_only() -> None:
     """A child reads its settings before it has an event loop; the rest belongs to the loop."""
     ours, theirs = socket.socketpair()
-    ours.sendall(ipc.encode({"do": "start"}) + ipc.encode({"do": "drain"}))
+    ours.sendall(ipc.encode({"do": "start", "log_name": "w"}) + ipc.encode({"do": "drain"}))
 
     first = ipc.receive(theirs)
 
-    assert first == {"do": "start"}
+    assert first == {"do": "start", "log_name": "w"}
     assert theirs.recv(100) == ipc.encode({"do": "drain"})
     ours.close()
     theirs.close()
@@ -105,7 +108,7 @@ async def test_sending_to_an_exiting_process_keeps_its_last_messages(
 ) -> None:
     """The parent answers "retiring" with "drain", and must still read outcomes and "bye"."""
     parent_end, child_end = socket.socketpair()
-    parent = IPCConnection(parent_end)
+    parent = Connection(parent_end)
     if sent_before_exit:
         parent.send({"do": "drain"})
     ipc.send(child_end, {"event": "bye"})
@@ -124,7 +127,7 @@ async def test_sending_to_an_exiting_process_keeps_its_last_messages(
 async def test_messages_can_be_ended_while_the_other_end_is_open() -> None:
     """A fork that outlives a child must not delay the release of the child's claims."""
     parent_end, child_end = socket.socketpair()
-    parent = IPCConnection(parent_end)
+    parent = Connection(parent_end)
     ipc.send(child_end, {"event": "bye"})
 
     parent.end_messages()

@@ -26,7 +26,7 @@ from coordq.fleet.bus.calls.receive import extend_consumer
 from coordq.work.process.redis_outages import last_call
 from coordq.work.worker.child_pool import ChildPool
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
-from coordq.work.worker.ipc import Message
+from coordq.work.worker.ipc import ReadyEvent
 
 RETRY_S: Final = 1.0
 FULL_EVERY: Final = 30
@@ -68,7 +68,7 @@ class ListenerHeartbeat:
         self._joined: list[set[GroupVersion]] = [set() for _ in range(engine.shards)]
         """For each shard, the `GroupVersion`s that this worker is currently registered for."""
 
-    def add_child(self, child: ChildProcess, ready: Message) -> None:
+    def add_child(self, child: ChildProcess, ready: ReadyEvent) -> None:
         """Records the consumer groups that a child process has joined."""
         self._versions[child.index] = {GroupVersion(*fields) for fields in ready["groups"]}
         for joined in self._joined:

@@ -58,7 +58,6 @@ from coordq.work.worker import ipc
 from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
-from coordq.work.worker.ipc import Message
 from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.shared_claim_table import CounterField
 
@@ -281,11 +280,11 @@ class RQChildMain:
         self.send({"event": "bye"})
         return 0
 
-    def send(self, message: Message) -> None:
+    def send(self, message: ipc.ChildEvent) -> None:
         """Sends a message to the parent process."""
         ipc.send(self._start.socket, message)
 
-    def _ready_message(self) -> Message:
+    def _ready_message(self) -> ipc.ReadyEvent:
         agent = {"name": AGENT_NAME, "role": "", "capabilities": [], "tasks": [TASK_NAME]}
         return {
             "event": "ready",
@@ -295,7 +294,7 @@ class RQChildMain:
             "queues": [task_queue_of(queue) for queue in self._worker.queues],
             "schedules": {},
             "modules": {},
-            "groups": {},
+            "groups": [],
             "example": "",
         }
 
@@ -373,10 +372,10 @@ class RQChildMain:
                 child_metrics.report()
             self._watch_job()
 
-    def _handle(self, message: Message) -> None:
-        match message.get("do"):
+    def _handle(self, message: ipc.ParentCommand) -> None:
+        match message["do"]:
             case "cancel":
-                self._last_cancel = (str(message.get("member")), str(message.get("reason")))
+                self._last_cancel = (message["member"], message["reason"])
             case "drain":
                 self._worker.drain()
             case "stop":
@@ -385,7 +384,7 @@ class RQChildMain:
             case "ping":
                 self.send({"event": "pong", "id": message["id"]})
             case "check":
-                self._asked_round = int(message["round"])
+                self._asked_round = message["round"]
                 self._claims.wake()
 
     def _watch_job(self) -> None:
@@ -424,7 +423,7 @@ class RQChildMain:
         return "timeout" if 0 < horse.deadline() < now else ""
 
 
-def _receive(sock: socket.socket) -> Message | None:
+def _receive(sock: socket.socket) -> ipc.ParentCommand | None:
     try:
         return ipc.receive(sock)
     except OSError:

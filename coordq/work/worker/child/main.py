@@ -104,7 +104,7 @@ from coordq.work.worker.child.startup.name_conflicts import register_names
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
 from coordq.work.worker.example_command import example_command
-from coordq.work.worker.ipc import IPCConnection, Message
+from coordq.work.worker.ipc import IPCConnection
 from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField
@@ -183,9 +183,9 @@ class ChildMain:
         self._neighbour_watch: asyncio.Task[None] | None = None
         """The asyncio task of `_watch_neighbours`, which starts when a run first gets stuck."""
         self._first_stuck_s = 0.0
-        self._slots_report: Message | None = None
+        self._slots_report: ipc.SlotsEvent | None = None
         """The last message that told the parent how many slots are occupied."""
-        self._reservation: Message | None = None
+        self._reservation: ipc.ReserveCommand | None = None
         """The parent's last "reserve" message, with the slots that older children still occupy."""
         self._is_serving = False
         self._cut_off: set[int] = set()
@@ -203,7 +203,7 @@ class ChildMain:
 
     async def run(self, sock: socket.socket) -> int:
         """Runs tasks until told to stop; returns the exit code."""
-        self._parent = IPCConnection(sock)
+        self._parent: IPCConnection[ipc.ChildEvent, ipc.ParentCommand] = IPCConnection(sock)
         if self._settings.health_port is not None:
             self._metrics = ChildMetrics(self._parent.send)
         self._background.start(self._listen())
@@ -425,7 +425,7 @@ class ChildMain:
             claim_filter = ClaimFilter(capabilities, self._queues, rng=rng, code_version=version)
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
-    def _ready_message(self) -> Message:
+    def _ready_message(self) -> ipc.ReadyEvent:
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = self._queue_names
         groups = self._messages.groups if self._messages else None
@@ -471,7 +471,7 @@ class ChildMain:
 
     async def _listen(self) -> None:
         """Handles the parent's messages, and stops the child when the parent is gone."""
-        async for message in self._parent.messages():
+        async for message in self._parent.messages("do"):
             self._handle(message)
         if not self._stopping.is_set():
             _log.warning("the parent process has died: releasing all claims")
@@ -479,16 +479,18 @@ class ChildMain:
         self._stopping.set()
         self._closing.set()
 
-    def _handle(self, message: Message) -> None:  # noqa: C901, PLR0912 - one case for each command
-        match message.get("do"):
+    def _handle(self, message: ipc.ParentCommand) -> None:  # noqa: C901, PLR0912 - one case for each command
+        match message["do"]:
             case "cancel":
-                active = self._slots.active.get(str(message.get("member")))
+                active = self._slots.active.get(message["member"])
                 if active is not None:
-                    self._runner.cancel(active, str(message.get("reason", "cancelled")))
+                    self._runner.cancel(active, message["reason"])
             case "drain":
-                if message.get("whole_worker"):
+                is_whole_worker: bool = message.get("whole_worker", False)
+                shares_slots: bool = message.get("share_slots", False)
+                if is_whole_worker:
                     self._announce_drain()
-                if message.get("share_slots"):
+                if shares_slots:
                     self._share_slots()
                 self._closing.set()
             case "stop":
@@ -506,7 +508,7 @@ class ChildMain:
                 for consumer in self._consumers:
                     consumer.request_claim()
             case "check":
-                self._background.start(self._report_idle(int(message["round"])))
+                self._background.start(self._report_idle(message["round"]))
             case "reserve":
                 self._reservation = message
                 self._reserve_slots()
@@ -685,7 +687,7 @@ class ChildMain:
         """
         if not stuck and not self._shares_slots and self._slots_report is None:
             return
-        report: Message = {
+        report: ipc.SlotsEvent = {
             "event": "slots",
             "stuck": [held.claim.id for key, held in self._slots.active.items() if key in stuck],
             "tasks": self._slots.in_use,
@@ -938,9 +940,9 @@ def report_load_error(sock: socket.socket, error: CoordqError) -> None:
     ipc.send(sock, _broken_message(error))
 
 
-def _broken_message(error: Exception) -> Message:
+def _broken_message(error: Exception) -> ipc.BrokenEvent:
     text = error.message if isinstance(error, CoordqError) else f"{type(error).__name__}: {error}"
-    message: Message = {"event": "broken", "message": text}
+    message: ipc.BrokenEvent = {"event": "broken", "message": text}
     if default_client.conflicting_options:
         # The application configures a different Redis address than the worker uses. Send the
         # application's settings to the parent, which may restart with them.

@@ -21,12 +21,12 @@ import signal
 import socket
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Final, Never
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.process.main_process import UNKNOWN_EXIT
 from coordq.work.worker.child.containment import forks
-from coordq.work.worker.ipc import IPCConnection
+from coordq.work.worker.ipc import ForkStatus, IPCConnection
 
 CHILD: Final = b"c"
 ISOLATED: Final = b"i"
@@ -57,7 +57,7 @@ class ForkedProcess:
             self._keep_in_transit(template, sent)
             socket.send_fds(template, [kind], sent)
             on_error.pop_all()
-        self._status = IPCConnection(ours)
+        self._status: IPCConnection[Never, ForkStatus] = IPCConnection(ours)
         self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._listen())
 
     def _keep_in_transit(self, template: socket.socket, descriptors: Sequence[int]) -> None:
@@ -77,7 +77,7 @@ class ForkedProcess:
         try:
             async for message in self._status.messages():
                 if "exit_code" in message:
-                    return int(message["exit_code"])
+                    return message["exit_code"]
                 self._pid = message["pid"]
                 self._in_transit.close()
                 self._answered.set()

@@ -164,6 +164,7 @@ def _run_child(
     names = ipc.receive(sock)
     if names is None:
         return 0
+    assert names["do"] == "start"
     logs.rename(names["log_name"])
     template = socket.socket(fileno=template_fd)
     template.setblocking(False)  # noqa: FBT003 - the name says what it is

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable
@@ -20,10 +19,11 @@ from coordq.work.process.main_process import UNKNOWN_EXIT, kill_group
 from coordq.work.worker.child_process import (
     ChildProcess,
     describe_exit,
+    start_command,
     start_process,
     wait_for_exit,
 )
-from coordq.work.worker.ipc import IPCConnection
+from coordq.work.worker.ipc import ChildEvent, IPCConnection, ParentCommand
 from coordq.work.worker.preload.forked_process import CHILD, ForkedProcess
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import CounterField
@@ -51,9 +51,8 @@ class TemplateProcess:
             command = [sys.executable, "-P", "-m", MODULE, worker, *map(str, inherited)]
             self._process = start_process(command, (*inherited, suspect_lock), settings)
         self.pid = self._process.pid
-        self._ipc = IPCConnection(ours)
-        start = {"settings": settings.to_dict(), "log_name": worker, "parent_pid": os.getpid()}
-        self._ipc.send({"do": "start", **start})
+        self._ipc: IPCConnection[ParentCommand, ChildEvent] = IPCConnection(ours)
+        self._ipc.send(start_command(settings, worker))
         self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._watch())
 
     async def _watch(self) -> int:

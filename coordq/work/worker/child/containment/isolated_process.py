@@ -52,6 +52,7 @@ from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
 if TYPE_CHECKING:
     from coordq.work.handlers.context import ReporterProtocol
     from coordq.work.worker.child.running.execution import Execution
+    from coordq.work.worker.ipc import ChildEvent
 
 Process = asyncio.subprocess.Process | ForkedProcess
 
@@ -97,7 +98,7 @@ class Isolation:
     consensus: str | None = None
     cwd: str = field(default_factory=os.getcwd)
     template: socket.socket | None = None
-    tell_parent: Callable[[dict[str, Any]], None] = field(default=lambda _: None)
+    tell_parent: Callable[[ChildEvent], None] = field(default=lambda _: None)
 
 
 def frame(message: list[Any]) -> bytes:
