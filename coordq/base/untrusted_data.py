@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import cache
+from dataclasses import fields
+from functools import cache, partial
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from coordq.base.wording import warn_once
 from coordq.errors import UnrecognizedData
 
 T = TypeVar("T")
+_Reader = Callable[[Any], Any]
 
 READ_ERRORS: Final = (
     ValueError,
@@ -27,7 +29,6 @@ TIME_MAX_MS: Final = 2**47
 """The largest accepted timestamp. It is in the year 6429, so `datetime` can represent it."""
 _COUNT_MAX: Final = 2**53 - 1
 
-_field_types: Final = cache(get_type_hints)
 _log = logging.getLogger("coordq")
 
 
@@ -97,10 +98,10 @@ def has_shape(value: Any, shape: Any) -> bool:
     return value is None if shape is None else isinstance(value, shape)
 
 
-def _has_fields(fields: dict[str, Any], shapes: dict[Any, Any]) -> bool:
+def _has_fields(stored: dict[str, Any], shapes: dict[Any, Any]) -> bool:
     if str in shapes:
-        return all(has_shape(value, shapes[str]) for value in fields.values())
-    return all(name in fields and has_shape(fields[name], shape) for name, shape in shapes.items())
+        return all(has_shape(value, shapes[str]) for value in stored.values())
+    return all(name in stored and has_shape(stored[name], shape) for name, shape in shapes.items())
 
 
 def check_shape(value: Any, shape: Any) -> Any:
@@ -116,8 +117,8 @@ def read_fields(kind: type, stored: Any) -> dict[str, Any]:
     See `read_as` for the types. Raises ValueError if `stored` is not an object.
     """
     check_shape(stored, dict)
-    types = _field_types(kind)
-    return _read_valid((name, types[name], stored[name]) for name in types if name in stored)
+    readers = _field_readers(kind)
+    return _read_valid((name, readers[name], stored[name]) for name in readers if name in stored)
 
 
 def read_as(kind: Any, value: Any) -> Any:
@@ -127,34 +128,66 @@ def read_as(kind: Any, value: Any) -> Any:
     invalid field of a dataclass gets its default, and a list or dict leaves out invalid items.
     A list of numbers is valid only as a whole.
     """
+    return _reader(kind)(value)
+
+
+@cache
+def _reader(kind: Any) -> _Reader:
+    """Returns the function that reads a type.
+
+    Each type is analyzed only once, because a leader reads thousands of records every few seconds.
+    """
     if kind is str:
-        return check_shape(value, str)
+        return _read_string
     if kind is int:
-        return read_int(check_shape(value, int), 0, _COUNT_MAX)
+        return _read_count
     if isinstance(kind, type):
-        return kind(**read_fields(kind, value))
+        return lambda value: kind(**read_fields(kind, value))
     if get_origin(kind) is dict:
         _key_type, item_type = get_args(kind)
-        return _read_valid((key, item_type, item) for key, item in value.items())
+        return partial(_read_dict, _reader(item_type))
     if get_origin(kind) is list:
-        return _read_list(get_args(kind)[0], check_shape(value, list))
+        return partial(_read_list, _reader(get_args(kind)[0]))
     required_type, _none = get_args(kind)
-    return read_as(required_type, value)
+    return _reader(required_type)
 
 
-def _read_list(kind: Any, items: list[Any]) -> list[Any]:
-    if kind is int:  # Leaving out a number would shift the buckets of a histogram.
-        return [read_as(kind, item) for item in items]
-    by_position = _read_valid((position, kind, item) for position, item in enumerate(items))
+@cache
+def _field_readers(kind: Any) -> dict[str, _Reader]:
+    hints = get_type_hints(kind)
+    return {field.name: _reader(hints[field.name]) for field in fields(kind)}
+
+
+def _read_string(value: Any) -> str:
+    if type(value) is not str:
+        raise ValueError(f"{value!r:.80} is not a string")
+    return value
+
+
+def _read_count(value: Any) -> int:
+    if type(value) is not int or not 0 <= value <= _COUNT_MAX:
+        raise ValueError(f"{value!r:.80} is not a count")
+    return value
+
+
+def _read_dict(read_item: _Reader, items: Any) -> dict[str, Any]:
+    return _read_valid((key, read_item, item) for key, item in items.items())
+
+
+def _read_list(read_item: _Reader, items: Any) -> list[Any]:
+    check_shape(items, list)
+    if read_item is _read_count:  # Leaving out a number would shift the buckets of a histogram.
+        return list(map(read_item, items))
+    by_position = _read_valid((position, read_item, item) for position, item in enumerate(items))
     return list(by_position.values())
 
 
-def _read_valid(entries: Iterable[tuple[T, Any, Any]]) -> dict[T, Any]:
-    """Converts (key, type, value) entries to a dict, leaving out the invalid ones."""
+def _read_valid(entries: Iterable[tuple[T, _Reader, Any]]) -> dict[T, Any]:
+    """Converts (key, reader, value) entries to a dict, leaving out the invalid ones."""
     valid = {}
-    for key, kind, value in entries:
+    for key, read, value in entries:
         try:
-            valid[key] = read_as(kind, value)
+            valid[key] = read(value)
         except READ_ERRORS:
             continue
     return valid

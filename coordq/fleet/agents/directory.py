@@ -411,7 +411,7 @@ def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
     """Groups the workers' heartbeat data by agent, skipping malformed entries."""
     live: dict[str, AgentHosting] = {}
     for info in map(read_worker_info, infos):
-        agents = {agent.name: agent for agent in agent_stats.agents(info)}
+        agents = {agent.name: agent for agent in info.agents}
         for name, agent in agents.items():
             hosting = live.get(name)
             if hosting is None:

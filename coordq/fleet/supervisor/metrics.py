@@ -277,10 +277,10 @@ def _agent_growth(now: WorkerInfo, before: WorkerInfo | None) -> dict[str, Count
     if before is None:
         return {}
     was_restarted = before.started_ms != now.started_ms
-    earlier = {} if was_restarted else agent_stats.counts(before)
+    earlier = {} if was_restarted else before.by_agent
     return {
         agent: CounterDelta(_run_growth(counts, earlier.get(agent, AgentCounts())))
-        for agent, counts in agent_stats.counts(now).items()
+        for agent, counts in now.by_agent.items()
     }
 
 

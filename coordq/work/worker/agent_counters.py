@@ -8,7 +8,7 @@ row is shared by all remaining agents. The parent uses the same order to map row
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from operator import add
 from typing import Final
 
@@ -22,10 +22,10 @@ BUILTIN: Final = "coordq"
 """The name of the built-in agent, which every child runs in addition to the user's agents."""
 OTHERS: Final = "*"
 """The name under which agents without their own row are counted. It is not a valid agent name."""
-FIELDS: Final = ("succeeded", "failed", "worked_ms", "running")
+FIELDS: Final = tuple(field.name for field in fields(AgentCounts))
 """The counters kept for each agent. `worked_ms` is the total duration of its finished runs.
 
-To add a counter, also increase `shared_claim_table.ROW_WORDS`. `AgentCounts` has the same order.
+To add a counter, also increase `shared_claim_table.ROW_WORDS`.
 """
 
 AgentSums = dict[str, list[int]]

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, Final
+from typing import Any
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number
@@ -14,13 +13,9 @@ from coordq.engine.call import Call, paged
 from coordq.work.tasks.calls.agent_totals import NO_RUNS, AgentTotals, most_runs
 from coordq.work.tasks.queues.worker_info import (
     AgentCounts,
-    AgentInfo,
     WorkerInfo,
     read_worker_info,
 )
-
-_AGENTS_MAX: Final = 1000
-"""The maximum number of agents that are read from one worker's info."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +98,10 @@ def summarize(
     for info in infos:
         for name in agent_names(info):
             sums[name].workers += 1
-        for agent in agents(info):
+        for agent in info.agents:
             if agent.role:
                 sums[agent.name].roles.add(agent.role)
-        for name, agent_counts in counts(info).items():
+        for name, agent_counts in info.by_agent.items():
             sums[name].counts += agent_counts
     for name in claimants:
         sums[name].counts += AgentCounts(running=1)
@@ -136,22 +131,9 @@ def _summary(name: str, total: _Totals, stored: AgentTotals, recent: Any) -> Age
     return AgentStats(name, roles, total.workers, live.running, **runs._asdict(), recent=stats)
 
 
-# -- Reading agent statistics from a worker's info -------------------------------------------------
-
-
-def agents(info: WorkerInfo) -> list[AgentInfo]:
-    """Returns the agents of a worker, up to the limit."""
-    return info.agents[:_AGENTS_MAX]
-
-
-def counts(info: WorkerInfo) -> dict[str, AgentCounts]:
-    """Returns the run counters in a worker's info, keyed by agent name, up to the limit."""
-    return dict(islice(info.by_agent.items(), _AGENTS_MAX))
-
-
 def agent_names(info: WorkerInfo) -> set[str]:
     """Returns the names of the agents that a worker has loaded or has counters for."""
-    return {agent.name for agent in agents(info)} | counts(info).keys()
+    return {agent.name for agent in info.agents} | info.by_agent.keys()
 
 
 # -- Computing success rates and averages ----------------------------------------------------------

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from coordq.work.tasks.calls.claim import choose_agent
@@ -41,7 +40,7 @@ def retry_rules(agents: Iterable[Agent]) -> dict[str, dict[str, str]]:
 def timeout_outcome(task: Task, child: ChildProcess, *, ran_alone: bool) -> TaskOutcome | None:
     """Returns a retry or failure for a timed-out task, or None to count the run as a crash."""
     rules = child.retry_rules.get(task.name, {})
-    agents = [SimpleNamespace(**agent) for agent in child.agents if agent["name"] in rules]
+    agents = [agent for agent in child.agents if agent.name in rules]
     rule = rules.get(choose_agent(agents, task.id, task.spec))
     if rule is None or task.held or task.cancel_requested:
         return None

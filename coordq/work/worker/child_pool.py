@@ -27,6 +27,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
+from coordq.base.untrusted_data import read_as
 from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
@@ -35,6 +36,7 @@ from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import add_event
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from coordq.work.worker import agent_counters
 from coordq.work.worker.blocked_timeouts import timeout_outcome
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
@@ -100,7 +102,7 @@ class ChildPoolTotals:
         self.worked_ms += claim_table.get(CounterField.WORKED_MS)
         self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS)))
         self.runs = list(map(add, self.runs, claim_table.histogram(Histogram.RUNS)))
-        agents = [agent["name"] for agent in child.agents]
+        agents = [agent.name for agent in child.agents]
         self.by_agent = agent_counters.read(claim_table, agents, exited=exited, plus=self.by_agent)
 
 
@@ -220,7 +222,7 @@ class ChildPool:
         async for message in child.messages():
             match message["event"]:
                 case "ready":
-                    child.agents = message["agents"]
+                    child.agents = read_as(list[AgentInfo], message["agents"])
                     child.queues = message["queues"]
                     child.code_version = message.get("code_version", "")
                     child.release = message["release"]

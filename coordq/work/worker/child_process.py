@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from enum import StrEnum
-from typing import Any
 
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
@@ -18,7 +17,7 @@ from coordq.base.subprocesses import kill_left_by, kill_session
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
-from coordq.work.tasks.queues.worker_info import ChildInfo
+from coordq.work.tasks.queues.worker_info import AgentInfo, ChildInfo
 from coordq.work.worker.ipc import (
     ChildEvent,
     IPCConnection,
@@ -64,7 +63,7 @@ class ChildProcess:
         self.started_at = clock.monotonic()
         self.code_version = ""
         self.release = ""
-        self.agents: list[dict[str, Any]] = []
+        self.agents: list[AgentInfo] = []
         self.queues: list[str] = []
         self.stalled = False
         self.memory_mb = 0.0

@@ -130,6 +130,7 @@ class ReadyEvent(TypedDict):
 
     event: Literal["ready"]
     agents: list[dict[str, Any]]
+    """The JSON of an `AgentInfo` for each agent."""
     profiles: list[dict[str, Any]]
     """The metadata of each of the `agents`, in the same order."""
     queues: list[str]

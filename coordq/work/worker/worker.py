@@ -41,7 +41,7 @@ from coordq.work.tasks.blobs.stores import has_store, open_store
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.options.builtin_names import RESERVED
-from coordq.work.tasks.queues.worker_info import AgentInfo, WorkerInfo
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child.reporting.time_accounting import trimmed
@@ -431,7 +431,7 @@ class Worker:
                 child.memory_mb = message["memory_mb"]
                 self._children_cpu_s += message["cpu_s"]
             case "pong":
-                names = [agent["name"] for agent in child.agents]
+                names = [agent.name for agent in child.agents]
                 self._reply(message["id"], {"child": child.index, "agents": names})
             case "broken":
                 self._on_broken(child, message)
@@ -468,7 +468,7 @@ class Worker:
         """
         if child.release and child.release != self._release:
             self._release = child.release
-            agents = [agent["name"] for agent in child.agents]
+            agents = [agent.name for agent in child.agents]
             self._run_in_background(add_deploy(child.release, agents))
             self._try_held_tasks(child)
 
@@ -477,7 +477,7 @@ class Worker:
         if self._held_loop is not None:
             self._held_loop.cancel()
         info = WorkerInfo(
-            worker=self._name, queues=child.queues, agents=_agents_of(child), release=child.release
+            worker=self._name, queues=child.queues, agents=child.agents, release=child.release
         )
         self._held_tasks = HeldTasks(
             self._engine,
@@ -522,9 +522,9 @@ class Worker:
             self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
 
     def _log_agents(self, child: ChildProcess) -> None:
-        tasks = [task for agent in child.agents for task in agent["tasks"]]
+        tasks = [task for agent in child.agents for task in agent.tasks]
         tasks = [task for task in tasks if not task.startswith(RESERVED)]
-        names = ", ".join(agent["name"] for agent in child.agents)
+        names = ", ".join(agent.name for agent in child.agents)
         agents = f"{names} ({pluralize(len(tasks), 'task')})"
         queues = ", ".join(child.queues)
         weights = [weight for _, weight in self._settings.queues]
@@ -636,7 +636,7 @@ class Worker:
             slots=settings.concurrency * settings.processes,
             processes=settings.processes,
             queues=newest.queues if newest else [name for name, _ in settings.queues],
-            agents=_agents_of(newest) if newest else [],
+            agents=newest.agents if newest else [],
             code_version=newest.code_version if newest else "",
             release=newest.release if newest else "",
             running=self._child_pool.running(),
@@ -660,7 +660,7 @@ class Worker:
         return GossipStatus(
             cut_off=self._heartbeat.silent_s() > CUT_OFF_BEATS * settings.beat_s,
             load=pool.running() / (settings.concurrency * settings.processes),
-            capabilities=[name for agent in agents for name in agent["capabilities"]],
+            capabilities=[name for agent in agents for name in agent.capabilities],
         )
 
     def _health_status(self) -> dict[str, Any]:
@@ -692,18 +692,6 @@ class Worker:
             "memory_bytes": round(memory_mb * 2**20),
             "children": [child.status().to_json() for child in children],
         }
-
-
-def _agents_of(child: ChildProcess) -> list[AgentInfo]:
-    return [
-        AgentInfo(
-            name=agent["name"],
-            role=agent["role"],
-            capabilities=agent["capabilities"],
-            tasks=agent["tasks"],
-        )
-        for agent in child.agents
-    ]
 
 
 def _warn_of_typos(served: list[str], named: list[str]) -> None:

@@ -54,6 +54,7 @@ from coordq.integrations.rq.worker.job_claims import (
 )
 from coordq.integrations.rq.worker.job_scheduler import JobScheduler
 from coordq.work.handlers import default_client
+from coordq.work.tasks.queues.worker_info import AgentInfo
 from coordq.work.worker import ipc
 from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.child_metrics import ChildMetrics
@@ -285,10 +286,10 @@ class RQChildMain:
         ipc.send(self._start.socket, message)
 
     def _ready_message(self) -> ipc.ReadyEvent:
-        agent = {"name": AGENT_NAME, "role": "", "capabilities": [], "tasks": [TASK_NAME]}
+        agent = AgentInfo(AGENT_NAME, tasks=[TASK_NAME])
         return {
             "event": "ready",
-            "agents": [agent],
+            "agents": [agent.to_json()],
             "profiles": [{}],
             "release": self._claims.release_name,
             "queues": [task_queue_of(queue) for queue in self._worker.queues],

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.content_hash import short_hash
-from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_as
 from coordq.engine.call import Call
-from coordq.work.tasks.queues.worker_info import AgentInfo, WorkerInfo
+from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 
 RESTART_S: Final = 600
 """How long a task waits for a worker with a particular code version to come back.
@@ -47,14 +44,4 @@ def list_code_versions() -> Call[list[WorkerInfo]]:
 
 
 def _read_versions(reply: Any) -> list[WorkerInfo]:
-    versions = []
-    for text in reply:
-        with suppress(*READ_ERRORS):
-            stored = read_json(text)
-            version = WorkerInfo(
-                code_version=check_shape(stored["code_version"], str),
-                queues=check_shape(stored["queues"], [str]),
-                agents=read_as(list[AgentInfo], stored["agents"]),
-            )
-            versions.append(version)
-    return versions
+    return [read_worker_info(text) for text in reply]

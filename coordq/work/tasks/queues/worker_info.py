@@ -132,7 +132,7 @@ class WorkerView:
     name: str
     heartbeat_age_ms: int
     info: dict[str, Any]
-    """The JSON that the worker sent, without invalid fields."""
+    """The JSON that the worker sent, without the fields that have the wrong type."""
     status: WorkerInfo
     """The fields of `info` as attributes, with defaults for the missing ones."""
 

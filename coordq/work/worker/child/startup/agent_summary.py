@@ -8,19 +8,21 @@ from typing import Any
 from coordq.engine.codes import END_NOTICE
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.catalog_entry import module_of
+from coordq.work.tasks.queues.worker_info import AgentInfo
 
 
 def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
     """Returns each agent's name, role, capabilities and tasks, for the worker registry."""
-    return [
-        {
-            "name": agent.name,
-            "role": agent.role or "",
-            "capabilities": sorted(agent.capabilities),
-            "tasks": _task_names(agent),
-        }
-        for agent in agents
-    ]
+    return [_describe(agent).to_json() for agent in agents]
+
+
+def _describe(agent: Agent) -> AgentInfo:
+    return AgentInfo(
+        name=agent.name,
+        role=agent.role or "",
+        capabilities=sorted(agent.capabilities),
+        tasks=_task_names(agent),
+    )
 
 
 def _task_names(agent: Agent) -> list[str]:
