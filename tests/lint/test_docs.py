@@ -64,17 +64,19 @@ def test_examples_call_methods_that_exist(path: Path, redis_url: str) -> None:
 # -- figures -------------------------------------------------------------------------------------
 
 
-def test_each_figure_of_the_readme_is_one_of_those_that_were_measured() -> None:
-    """performance.md says when and how: a figure that is taken anew is written in both."""
-    numbers = re.compile(r"\d[\d,]*(?:\.\d+)?")
-    measured = {float(one.replace(",", "")) for one in numbers.findall(FIGURES)}
-    section = README.partition("## Numbers")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| ([^|]*) \| (\d.*) \|$", section, re.MULTILINE)
+def test_the_chart_and_the_table_of_peers_are_from_the_same_run() -> None:
+    """Matplotlib draws a text as an outline, and notes the text in a comment."""
+    chart = (ROOT / "docs/images/peers.svg").read_text()
+    table = FIGURES.partition("### Default settings")[2].partition("\n### ")[0]
 
-    assert len(rows) >= 5
-    for figure, value in rows:
-        found = {float(one.rstrip(",").replace(",", "")) for one in numbers.findall(value)}
-        assert found <= measured, figure
+    in_chart = set(re.findall(r"<!-- ([\d,.]+) -->", chart))
+
+    assert in_chart
+    assert in_chart <= set(re.findall(r"\| ([\d,.]+) ", table))
+
+
+def test_the_readme_is_short() -> None:
+    assert len(README.split()) <= 1200
 
 
 MEASUREMENT = re.compile(

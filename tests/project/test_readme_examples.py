@@ -7,13 +7,8 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-
-import coordq
-from coordq.testing import InProcessWorker
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -40,14 +35,12 @@ def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
     return tmp_path, environment
 
 
-def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
-    """Nothing but the package: no server, no setting. Only the install line is left out."""
+def run_in_bash(project: tuple[Path, dict[str, str]], commands: list[str]) -> str:
+    """Runs commands that must all succeed, and returns what they print."""
     folder, environment = project
-    commands = blocks("sh")[0].splitlines()
-    assert commands.pop(0).startswith("pip install")
-    script = "set -m\n" + "\n".join(commands) + "\nwait\n"
+    prelude = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT"]
     done = subprocess.run(
-        ["bash", "-c", script],
+        ["bash", "-c", "\n".join([*prelude, *commands])],
         cwd=folder,
         env=environment,
         capture_output=True,
@@ -55,20 +48,28 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
         timeout=240,
         check=False,
     )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
-    assert "Hello, Ada!" in done.stdout, done.stdout + done.stderr
-    assert done.returncode == 0, done.stderr
+
+def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
+    """Nothing but the package: no server, no setting. Only the install line is left out."""
+    commands = blocks("sh")[0].splitlines()
+    assert commands.pop(0).startswith("pip install")
+
+    output = run_in_bash(project, ["set -m", *commands, "wait"])
+
+    assert "Hello, Ada!" in output
 
 
 def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
     """The fleet also runs the tasks that the command and the service have enqueued before it."""
-    folder, environment = project
+    folder, _ = project
     (folder / "fleet.toml").write_text(block_with("toml", "[groups."))
     (folder / "service.py").write_text(block_with("python", "connect_async"))
     *start_fleet, stop_fleet = block_with("sh", "coordq fleet up").splitlines()
     commands = [
-        "set -em",
-        "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT",
+        "set -m",
         "{",
         block_with("sh", "coordq list"),
         "python service.py",
@@ -78,18 +79,10 @@ def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> N
         stop_fleet,
         "wait $!",
     ]
-    done = subprocess.run(
-        ["bash", "-c", "\n".join(commands)],
-        cwd=folder,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
 
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert set(re.findall(r"Hello, (\w+)!", done.stdout)) == {"Grace", "Alan", "Edsger"}
+    output = run_in_bash(project, commands)
+
+    assert set(re.findall(r"Hello, (\w+)!", output)) == {"Grace", "Alan", "Edsger"}
 
 
 def test_the_front_page_of_the_docs_has_the_same_examples() -> None:
@@ -101,14 +94,26 @@ def test_the_front_page_of_the_docs_has_the_same_examples() -> None:
     assert [example for example in examples if example not in README] == []
 
 
-def test_the_example_of_steps_pays_once(client: coordq.Client) -> None:
-    """Its handler runs twice."""
-    names: dict[str, Any] = {"__name__": "readme"}
-    exec(next(code for code in blocks("python") if "ctx.step" in code), names)  # noqa: S102
-    with InProcessWorker(client, names["agent"]):
-        handle = names["publish"].enqueue(client, "bees")
-        wait_until(client.tasks.approvals)
-        client.tasks.approve(handle.id)
+def test_the_durable_agent_runs_as_pasted_and_pays_once(
+    project: tuple[Path, dict[str, str]],
+) -> None:
+    folder, _ = project
+    (folder / "editor.py").write_text(block_with("python", "ctx.step"))
+    print_spent = "print(coordq.connect().tasks.budgets('$id')[0].spent)"
+    commands = [block_with("sh", "editor.py"), f'python -c "import coordq; {print_spent}"']
 
-        assert [item.chunk for item in handle.stream(timeout=60)] == [handle.result(60), None]
-    assert client.tasks.budgets(handle.id)[0].spent == 1200
+    output = run_in_bash(project, commands)
+
+    assert output.splitlines()[-2:] == ["All about bees.", "1200.0"]
+
+
+def test_the_team_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
+    pytest.importorskip("loro", reason="the example installs the extra `plans`")
+    folder, _ = project
+    (folder / "team.py").write_text(block_with("python", "run_plan"))
+    install, *commands = block_with("sh", "team.py").splitlines()
+    assert install == "pip install '.[plans]'"
+
+    output = run_in_bash(project, [*commands, "wait $!"])
+
+    assert "build is done, test is done" in output.splitlines()

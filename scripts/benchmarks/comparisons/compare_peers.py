@@ -3,6 +3,7 @@
 The queues take turns on Redis, and run the same tasks, which do nothing. The first table is for
 workers with default settings, and the second for tuned workers with one process. The settings are
 printed above each. A worker's CPU time and memory include all its processes, and need Linux.
+With --chart, the figures for default settings are also drawn.
 
 The first run installs the queues into .cache/peers. ardiq needs `python3.12` on PATH, and BullMQ
 needs `npm`; a queue that cannot be installed is left out. It takes about five minutes, and needs a
@@ -22,7 +23,9 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Final
 
+import coordq
 from benchmarks.comparisons.peers import PEERS, Peer, WorkerSetup
+from benchmarks.comparisons.peers_chart import draw_chart
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer, pss_mb, tree_cpu_seconds
 from benchmarks.report import describe_machine, format_value, markdown_table
@@ -138,24 +141,40 @@ def measure(peer: Peer, home: Path, setup_name: str, scale: float) -> dict[str, 
     }
 
 
+def medians(results: list[dict[str, float]]) -> dict[str, float]:
+    """Returns the median of each figure over the rounds of one system."""
+    return {figure: median(result[figure] for result in results) for figure in results[0]}
+
+
 def print_medians(rounds: dict[str, list[dict[str, float]]]) -> None:
     """Prints a table with a column for each system, from the figures of each of its rounds."""
     rows = defaultdict[str, list[str]](list)
     for results in rounds.values():
-        for figure in results[0]:
-            rows[figure].append(format_value(median(result[figure] for result in results)))
+        for figure, value in medians(results).items():
+            rows[figure].append(format_value(value))
     table = [["figure", *rounds], *([figure, *cells] for figure, cells in rows.items())]
     print("", *markdown_table(table), sep="\n", flush=True)
 
 
-def main() -> int:
-    """Prints the tables, and returns the exit code."""
+def parse_options() -> argparse.Namespace:
+    """Reads the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=PEERS, default=list(PEERS))
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=SETUPS)
     parser.add_argument("--rounds", type=int, default=3, help="default: 3")
     parser.add_argument("--scale", type=float, default=1.0, help="share of the tasks; default: 1")
+    parser.add_argument("--chart", type=Path, metavar="FILE.svg", help="where to draw the chart")
     options = parser.parse_args()
+    if options.chart and "defaults" not in options.setups:
+        parser.error("--chart shows the default settings, so --setups must include defaults")
+    if options.chart and not options.chart.parent.is_dir():
+        parser.error(f"--chart: there is no folder {options.chart.parent}")
+    return options
+
+
+def main() -> int:
+    """Prints the tables, and returns the exit code."""
+    options = parse_options()
     end_on_signals()
     homes = {}
     for name in options.only:
@@ -176,4 +195,11 @@ def main() -> int:
         for name in [*homes] * options.rounds:
             rounds[name].append(measure(PEERS[name], homes[name], setup_name, options.scale))
         print_medians(rounds)
+        if options.chart and setup_name == "defaults":
+            caption = (
+                f"coordq {coordq.__version__}. Empty tasks, default settings, "
+                f"{os.cpu_count()} cores, medians of {options.rounds} rounds."
+            )
+            figures = {name: medians(results) for name, results in rounds.items()}
+            draw_chart(figures, caption, options.chart)
     return 0
