@@ -7,6 +7,8 @@ this module adds the queue that matches replies to callers.
 from __future__ import annotations
 
 import asyncio
+import os
+import weakref
 from collections import deque
 from collections.abc import Mapping
 from contextvars import Context
@@ -32,6 +34,8 @@ _CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
     "ssl": redis.asyncio.SSLConnection,
     "unix": redis.asyncio.UnixDomainSocketConnection,
 }
+_inherited: Final[list[Any]] = []
+"""The redis-py connections of the parent process, which a forked process keeps alive."""
 
 
 class _Caller(NamedTuple):
@@ -64,6 +68,7 @@ class AsyncSocketConnection:
         self._silent_since = 0.0
         self._has_caller_given_up = False
         self._why_lost = ""
+        weakref.finalize(self, _keep_if_inherited, self._redis, os.getpid())
 
     async def open(self, greeting: Greeting) -> Self:
         """Connects, authenticates and sends the greeting."""
@@ -212,6 +217,16 @@ def _make_connection(endpoint: Endpoint, options: dict[str, Any]) -> Any:
     if endpoint.kind == "ssl":
         connection.ssl_context.context = tls.make_context(options)
     return connection
+
+
+def _keep_if_inherited(connection: Any, owner_pid: int) -> None:
+    """Keeps a redis-py connection from being garbage-collected in a forked process.
+
+    redis-py would close it. That removes the socket from the epoll instance that the process shares
+    with its parent, so the parent would miss its replies.
+    """
+    if os.getpid() != owner_pid:
+        _inherited.append(connection)
 
 
 def _clearest_error(error: redis.ConnectionError, endpoint: Endpoint) -> Exception:

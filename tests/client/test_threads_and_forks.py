@@ -281,6 +281,40 @@ def test_parent_and_child_wait_for_their_own_results(client: Client) -> None:
     assert child.exitcode == 0
 
 
+FORK_RECONNECTS = """
+import asyncio, gc, multiprocessing, sys
+import coordq
+
+async def connect():
+    global client
+    client = await coordq.connect_async(sys.argv[1])
+    await client.tasks.enqueue("job")
+    gc.collect()
+
+def reconnect():
+    asyncio.run(connect())
+    gc.collect()  # The first collection has only finalized the inherited client.
+
+async def main():
+    await connect()
+    before = await client.engine.execute(0, "CLIENT", "ID")
+    await asyncio.sleep(0)  # Let the callbacks run that still refer to the connection.
+    child = multiprocessing.get_context("fork").Process(target=reconnect)
+    child.start()
+    child.join()
+    print(child.exitcode, await client.engine.execute(0, "CLIENT", "ID") == before)
+
+asyncio.run(main())
+"""
+
+
+def test_a_fork_that_reconnects_leaves_its_parents_async_connection_alone(url: str) -> None:
+    """Both share an epoll instance, so the parent would miss replies until it reconnects too."""
+    command = [sys.executable, "-c", FORK_RECONNECTS, url]
+
+    assert subprocess.check_output(command, text=True, timeout=120) == "0 True\n"
+
+
 def test_closing_twice_is_fine(url: str) -> None:
     """close() may be called after `with`."""
     with coordq.connect(url) as client:
