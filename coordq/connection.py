@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Coroutine, Generator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from coordq.base import features, settings
 from coordq.base.durations import Duration, as_seconds
@@ -97,6 +97,14 @@ class PendingConnection:
     async def __aexit__(self, *_: object) -> None:
         if self._client is not None:
             await self._client.close()
+
+    if not TYPE_CHECKING:  # Type checkers should still report the missing `await`.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"The result of connect_async() has no attribute {name!r}. Write "
+                "`client = await coordq.connect_async()`, or use it with `async with`."
+            )
 
 
 def connect_async(

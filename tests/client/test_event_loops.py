@@ -63,3 +63,9 @@ def test_close_ends_the_waits_of_other_loops(shared: AsyncClient, own_server: Se
         asyncio.run(shared.close())
 
         assert isinstance(waiting.exception(), RedisUnreachable)
+
+
+def test_a_connection_that_is_not_awaited_says_so(url: str) -> None:
+    """The async clients of redis-py need no `await`."""
+    with pytest.raises(AttributeError, match=r"await coordq\.connect_async\(\)"):
+        connect_async(url).tasks  # type: ignore[attr-defined]  # noqa: B018
