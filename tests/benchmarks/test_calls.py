@@ -82,6 +82,7 @@ def growing_calls(runs: CountedRuns) -> dict[str, str]:
     return grown
 
 
+@pytest.mark.long
 def test_every_script_has_a_scenario(runs: CountedRuns) -> None:
     """A new script needs a line in scripts/benchmarks/calls, or nobody measures it."""
     assert not runs.errors, "\n".join(runs.errors)

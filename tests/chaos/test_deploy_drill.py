@@ -18,6 +18,7 @@ def drill(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 def test_no_task_is_wrong_or_lost_in_a_deploy_and_a_rollback() -> None:
     """Real workers of two releases hold each other's tasks, and one of them is killed."""
     done = drill()
@@ -25,6 +26,7 @@ def test_no_task_is_wrong_or_lost_in_a_deploy_and_a_rollback() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_the_drill_finds_a_refund_that_was_paid_after_its_rejection() -> None:
     """A drill that cannot fail proves nothing."""
     done = drill("--plant-bug")

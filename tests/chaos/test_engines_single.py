@@ -142,6 +142,7 @@ def test_a_slow_redis_costs_only_time(
         assert "does not answer" not in fleet.log()
 
 
+@pytest.mark.long
 def test_workers_wait_for_a_redis_that_stalls(
     slow_proxy: LossyProxy, redis_url: str, namespace: str, log: ExecutionLog
 ) -> None:

@@ -136,6 +136,7 @@ def test_forks_in_c_make_different_ids() -> None:
     assert len(set(in_fork(make_ids))) == 3
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_a_fork_in_c_does_not_wait_for_a_thread_of_its_parent(url: str) -> None:
     """That thread does not exist in the fork, so it would never release its lock."""
@@ -143,6 +144,7 @@ def test_a_fork_in_c_does_not_wait_for_a_thread_of_its_parent(url: str) -> None:
         assert in_fork(lambda: coordq.connect(url).engine.execute(0, "PING") == b"PONG") is True
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_an_async_client_needs_a_new_loop_after_a_fork(url: str) -> None:
     """The old loop reads from the parent's sockets, whatever the client does."""
@@ -162,6 +164,7 @@ def test_an_async_client_needs_a_new_loop_after_a_fork(url: str) -> None:
         assert runner.run(identify()) == ours
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_a_subscription_stays_with_its_process(client: Client) -> None:
     """A fork would deliver the parent's prefetched messages again, and end its group on closing."""

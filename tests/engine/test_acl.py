@@ -60,6 +60,7 @@ def test_a_writer_has_each_command_that_a_script_names(server: Server) -> None:
     assert pairs & known.keys() <= set(acl.commands("writer"))
 
 
+@pytest.mark.long
 def test_an_admin_has_each_command_that_python_names(server: Server) -> None:
     """If this fails, add the command to _OTHERS in coordq/engine/acl.py."""
     named = {

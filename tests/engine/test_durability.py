@@ -476,7 +476,7 @@ def test_it_is_not_turned_on_without_a_replica(shell: Shell) -> None:
     assert shell.json("durability")["durability"] == "off"
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_each_shard_of_a_cluster_waits_for_its_own_replicas(server_binary: Path) -> None:
     """A primary without replicas does not stop the others."""
     with (

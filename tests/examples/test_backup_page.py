@@ -175,6 +175,7 @@ def test_a_namespace_moves_to_a_cluster_and_is_restored_there(
         work.finish(cluster.url)
 
 
+@pytest.mark.long
 def test_the_embedded_server_is_restored_and_then_left(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -98,6 +98,7 @@ def research(web: httpx.Client) -> tuple[str, str, list[dict[str, Any]]]:
     return draft.result(), web.get(f"/runs/{run}/report").raise_for_status().text, items
 
 
+@pytest.mark.long
 def test_each_call_is_paid_once_and_the_budget_stops_a_loop(
     web: httpx.Client, calls: Calls, new_worker: NewWorker, client: coordq.Client
 ) -> None:

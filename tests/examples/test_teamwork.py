@@ -24,7 +24,7 @@ MODEL = """from pathlib import Path
 """It notes its calls, and takes as long as the test needs for the item api."""
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_the_release_survives_kills_a_new_topology_and_a_new_item(
     new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -119,6 +119,7 @@ def test_the_schedule_fires(client: Client) -> None:
     assert [schedule.name for schedule in client.schedules.list()] == ["count_open_refunds"]
 
 
+@pytest.mark.long
 def test_its_unit_tests_pass(folder: Path) -> None:
     """They are in its own folder of tests, and use `coordq.testing`."""
     command = [sys.executable, "-m", "pytest"]

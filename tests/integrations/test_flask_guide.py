@@ -103,6 +103,7 @@ def app():
 """
 
 
+@pytest.mark.long
 def test_each_task_has_its_own_application_context(
     tmp_path: Path, client: Client, url: str
 ) -> None:
@@ -124,6 +125,7 @@ def test_each_task_has_its_own_application_context(
     assert task.result(60) == 4  # with both rows of the task that timed out
 
 
+@pytest.mark.long
 def test_tasks_in_a_test_get_the_application_of_that_test(tmp_path: Path) -> None:
     """A second application would miss what the test has set, and might use the real database."""
     pytest.importorskip("flask")

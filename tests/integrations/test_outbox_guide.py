@@ -56,6 +56,7 @@ def first_line(process: subprocess.Popen[str]) -> str:
     return str(process.stdout.readline().strip())
 
 
+@pytest.mark.long
 def test_a_relay_that_is_killed_before_its_commit_causes_no_second_task(
     start: Start, client: Client, request: pytest.FixtureRequest
 ) -> None:

@@ -205,6 +205,7 @@ def read_until(process: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in process.stdout)
 
 
+@pytest.mark.long
 def test_demo_without_faults(tmp_path: Path, tree: Path) -> None:
     """The fleet starts, the topic fills up, and invalid files are counted too."""
     with started(tmp_path, "--path", str(tree), "--no-kill", "--json") as process:

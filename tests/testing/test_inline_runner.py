@@ -313,7 +313,7 @@ def test_a_timeout_stops_a_task() -> None:
         loops.delay()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_tasks_follow_a_frozen_clock(runner: InlineRunner) -> None:
     """They see its date, and are due when the test has moved it far enough."""
 

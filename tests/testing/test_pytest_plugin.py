@@ -48,6 +48,7 @@ def test_restored():
 """
 
 
+@pytest.mark.long
 def test_it_is_free_when_unused_and_private_when_used(tmp_path: Path) -> None:
     """No test sees the tasks of another one, or the servers that the environment names."""
     (tmp_path / "test_application.py").write_text(TESTS)

@@ -231,6 +231,7 @@ def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
     assert not list(bus.keys_of_shard("bus:announcements"))
 
 
+@pytest.mark.long
 def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> None:
     """To refuse a message, to shed one past those that are held, and to requeue that."""
     many_groups(bus, 600)

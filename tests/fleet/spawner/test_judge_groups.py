@@ -18,7 +18,7 @@ from tests.waiting import wait_until
 EXAMPLES = Path(__file__).parents[3] / "docs/examples/guides"
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_the_reviewers_of_the_guide_are_its_judges(
     new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -175,6 +175,7 @@ def test_sigquit_ends_everything_at_once(
     assert client.workers.list() == []
 
 
+@pytest.mark.long
 def test_worker_that_does_not_end_is_killed(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:

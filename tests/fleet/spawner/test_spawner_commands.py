@@ -41,6 +41,7 @@ def busy(client: Client, lines: Path) -> Iterator[list[str]]:
         producer.join()
 
 
+@pytest.mark.long
 def test_rolling_restart_runs_every_task_once(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

@@ -91,6 +91,7 @@ def new_proxy(redis_server: Server) -> Iterator[Callable[[], LossyProxy]]:
         yield lambda: proxies.enter_context(LossyProxy(redis_server.port))
 
 
+@pytest.mark.long
 def test_killed_worker_is_suspect_and_then_dead(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:
@@ -120,6 +121,7 @@ def test_killed_worker_is_suspect_and_then_dead(
     assert [worker.name.partition(".")[0] for worker in client.workers.list()] == ["stays"]
 
 
+@pytest.mark.long
 def test_suspended_worker_returns_with_a_new_incarnation(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:

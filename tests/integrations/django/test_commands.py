@@ -46,6 +46,7 @@ def test_django_reaches_its_checks_with_a_setting_that_is_no_dict(tmp_path: Path
     assert "(coordq.E001)" in Project(tmp_path, COORDQ="redis://").manage("check", code=1)
 
 
+@pytest.mark.long
 def test_commands_use_the_settings_and_keep_their_exit_codes(
     tmp_path: Path, client: Client, redis_url: str
 ) -> None:
@@ -103,6 +104,7 @@ def print_nothing() -> None:
     """A task that a later version of the project does not have."""
 
 
+@pytest.mark.long
 def test_logging_applies_to_parent_and_children(tmp_path: Path, client: Client, url: str) -> None:
     """LOGGING disables existing loggers unless it says otherwise."""
     log = tmp_path / "app.log"
@@ -144,6 +146,7 @@ def test_after(): assert get_client().namespace == "real"
 """
 
 
+@pytest.mark.long
 def test_the_pytest_fixture_redirects_the_client(tmp_path: Path, redis_url: str) -> None:
     """Otherwise the tests of a project enqueue to the Redis of its settings."""
     project = Project(tmp_path, COORDQ={"URL": redis_url, "NAMESPACE": "real"})
@@ -189,6 +192,7 @@ def ask_subprocess(manage_py: str) -> str:
 """
 
 
+@pytest.mark.long
 def test_the_options_of_a_worker_replace_the_settings_in_its_subprocesses(
     tmp_path: Path, client: Client
 ) -> None:

@@ -64,6 +64,7 @@ def sessions(client: Client) -> set[int]:
     return {*found, client.bus.ask("probes", {}, timeout=60)}
 
 
+@pytest.mark.long
 def test_no_attempt_fails_after_postgres_has_restarted(
     site: tuple[Project, Client], postgres: PostgresServer
 ) -> None:

@@ -55,6 +55,7 @@ def start_page(*arguments: str) -> subprocess.Popen[bytes]:
     )
 
 
+@pytest.mark.long
 def test_a_page_follows_a_run_through_an_approval_and_a_killed_worker(
     client: Client,
     url_with_namespace: str,

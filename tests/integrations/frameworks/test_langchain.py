@@ -406,6 +406,7 @@ def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -
     assert "".join(start(handler).result(60)) == "<a><b><c><d><e><f><c><d>"
 
 
+@pytest.mark.long
 @only_async
 @pytest.mark.filterwarnings("ignore:.*beta")
 def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> None:

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.integration
 EXAMPLES = DOCS / "examples/agents"
 
 
+@pytest.mark.long
 def test_the_programs_of_the_guide_work_together(
     url: str,
     client: coordq.Client,

@@ -52,6 +52,7 @@ def propose(client: Client, *drafts: str) -> coordq.TaskHandle[Any]:
     return handle
 
 
+@pytest.mark.long
 def test_the_handler_receives_the_answer_the_note_and_the_user(client: Client, tab: Tab) -> None:
     """Enter in the note answers nothing. A task's own page can answer too."""
     good, bad = propose(client, "a good draft"), propose(client, "a bad draft")
@@ -110,6 +111,7 @@ def test_a_note_stays_with_its_proposal(client: Client, tab: Tab) -> None:
     expect(tab.page.get_by_label("Note").last).to_have_value("")
 
 
+@pytest.mark.long
 def test_a_click_does_not_reach_a_proposal_that_has_just_moved(client: Client, tab: Tab) -> None:
     """Bob answers the proposal at which Ada points, and the next one moves under her pointer."""
     propose(client, "draft one")

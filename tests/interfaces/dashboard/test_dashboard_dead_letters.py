@@ -47,6 +47,7 @@ def test_an_action_takes_only_the_dead_letters_that_were_counted(
     assert (client.dead_letters.count(), client.queues.get("default").ready) == (3, ready)
 
 
+@pytest.mark.long
 def test_dead_letters_are_filtered_paged_and_deleted(client: Client, tab: Tab) -> None:
     """A group lists its tasks, and "Delete all" keeps to the filter."""
     add_letters(client, "no such host", 52)

@@ -30,6 +30,7 @@ def add_worker(client: Client, name: str, *, silent_ms: int = 0, **info: Any) ->
     client.engine.execute(0, "ZADD", keys.workers(root), redis_now_ms() - silent_ms, name)
 
 
+@pytest.mark.long
 def test_the_catalog_lists_signatures_and_options(client: Client, tab: Tab) -> None:
     """Also when the workers have stopped."""
     agent = Agent("mailer")
@@ -45,6 +46,7 @@ def test_the_catalog_lists_signatures_and_options(client: Client, tab: Tab) -> N
         expect(tab.rows("Declared tasks")).to_contain_text(text)
 
 
+@pytest.mark.long
 def test_a_schedule_is_paused_resumed_and_run(client: Client, tab: Tab) -> None:
     """The page links to the run."""
     for name in ("digest", "sweep"):
@@ -63,6 +65,7 @@ def test_a_schedule_is_paused_resumed_and_run(client: Client, tab: Tab) -> None:
     assert tab.page.url.endswith(client.schedules.get("digest").runs[0].id)
 
 
+@pytest.mark.long
 def test_a_worker_appears_and_is_drained(client: Client, tab: Tab) -> None:
     """It asks first. No supervisor runs, and the fleet is read-only."""
     tab.open("/workers")
@@ -96,6 +99,7 @@ def test_workers_are_sorted_filtered_and_paged(client: Client, tab: Tab) -> None
     expect(rows).to_have_count(9)
 
 
+@pytest.mark.long
 def test_the_views_of_agents(client: Client, tab: Tab) -> None:
     """Each tab shows its part of the sample, and a transcript grows while it is open."""
     session_id = sample.add_agents(client)

@@ -28,6 +28,7 @@ async def load(item: int = 0, error: str = "") -> int:
     return item
 
 
+@pytest.mark.long
 def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> None:
     """The graph changes without a reload and keeps the focus, and the page says why it stands."""
     flow = Flow("import")

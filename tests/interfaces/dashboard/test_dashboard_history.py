@@ -51,6 +51,7 @@ def in_four_clicks(tab: Tab) -> Iterator[None]:
     assert 0 < tab.page.evaluate("+sessionStorage.clicks") <= CLICKS_MAX
 
 
+@pytest.mark.long
 def test_an_operator_finds_out_what_happened(
     new_worker: NewWorker, client: Client, tab: Tab
 ) -> None:

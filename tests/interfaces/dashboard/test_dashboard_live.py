@@ -16,6 +16,7 @@ from tests.waiting import wait_until_async
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.long
 def test_an_update_keeps_focus_text_and_scroll_position(client: Client, tab: Tab) -> None:
     """A filter that is half typed survives, and so does the focus on a row that moves."""
     for number in range(30):

@@ -28,6 +28,7 @@ def operator(shop_tab: Tab) -> Iterator[Tab]:
     assert 0 < shop_tab.page.evaluate("+sessionStorage.clicks") <= CLICKS_MAX
 
 
+@pytest.mark.long
 def test_finding_why_a_task_is_stuck(operator: Tab) -> None:
     """No worker takes tasks from the queue `images`."""
     operator.follow(operator.page.locator(".totals").get_by_role("link", name="Ready"))

@@ -19,6 +19,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.long
 def test_the_overview_names_the_leader_a_partition_and_a_crash(
     client: Client, shell: Shell, tab: Tab, new_supervisor: NewSupervisor
 ) -> None:

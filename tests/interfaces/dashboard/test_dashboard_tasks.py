@@ -180,6 +180,7 @@ def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> No
     expect(state).to_have_text("cancelled")
 
 
+@pytest.mark.long
 def test_any_id_is_found(client: Client, tab: Tab) -> None:
     """People paste the ids of tasks and flows into the same field, often with spaces."""
     task_id = client.tasks.enqueue("crawl").id

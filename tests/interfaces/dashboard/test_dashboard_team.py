@@ -23,6 +23,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.long
 def test_the_page_follows_a_plan_that_nobody_has_open(client: Client, tab: Tab) -> None:
     """The graph, the agents, the milestones and the spending all change without a reload."""
     claims = sample.add_release(client)
@@ -48,6 +49,7 @@ def test_the_page_follows_a_plan_that_nobody_has_open(client: Client, tab: Tab) 
     tab.check_accessibility()
 
 
+@pytest.mark.long
 def test_the_pages_of_a_job_whose_worker_was_restarted(client: Client, tab: Tab) -> None:
     """The plan and its run show queued items, reports, restarts, spending and both times."""
     agent = Agent("writer")
@@ -201,6 +203,7 @@ def test_the_items_of_a_plan_are_in_the_timeline_of_its_orchestrator(
     expect(tab.link("survey")).to_be_visible()
 
 
+@pytest.mark.long
 def test_a_plan_names_the_absent_agents_that_it_waits_for(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -215,6 +218,7 @@ def test_a_plan_names_the_absent_agents_that_it_waits_for(
     assert "not online: gone." in content
 
 
+@pytest.mark.long
 def test_a_verdict_shows_who_signed_and_who_dissented(
     redis_url: str, new_dashboard: NewDashboard, new_tab: NewTab
 ) -> None:

@@ -96,7 +96,7 @@ def test_several_calls_survive_a_lost_reply(
     assert shard.queue().ready == 300
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_flushed_script_cache_is_no_problem(shard: ShardClient) -> None:
     """After a restart, or SCRIPT FLUSH, the text of the script is sent once."""
     for call in all_calls(CASES, shard):

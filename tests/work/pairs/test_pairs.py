@@ -121,6 +121,7 @@ def test_the_rows_contain_every_allowed_pair() -> None:
     assert all(worker_of(case) in WORKER_ROWS for case in all_cases())
 
 
+@pytest.mark.long
 def test_some_pairs_work_together(run_cases: RunCases) -> None:
     """The short form has the rows of one recycling worker, without those that take seconds."""
     worker = next(row for row in WORKER_ROWS if row["max_tasks"] and not row["burst"])

@@ -235,7 +235,7 @@ def test_a_worker_may_spell_the_same_redis_differently(redis_url: str, namespace
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_fastapi_service_needs_no_environment_variable(new_server: Callable[..., Server]) -> None:
     """The example of the guide, with a web application, its worker and its tests."""
     pytest.importorskip("fastapi")

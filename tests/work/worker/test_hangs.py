@@ -41,6 +41,7 @@ def ended(handle: Any) -> Any:
     return handle.describe()
 
 
+@pytest.mark.long
 def test_a_listener_and_a_task_that_waits_for_healthy_work_finish_beside_a_hang(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

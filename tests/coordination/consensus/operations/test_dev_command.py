@@ -64,6 +64,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.long
 def test_dev_survives_a_dead_member_and_a_restart(
     start: Start, shell: Shell, port: int, tmp_path: Path
 ) -> None:

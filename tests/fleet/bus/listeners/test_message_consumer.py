@@ -112,6 +112,7 @@ def test_message_of_a_killed_process_is_delivered_to_another(
     wait_until(lambda: not unacknowledged(client, "ada.gated"), what="the acknowledgement")
 
 
+@pytest.mark.long
 def test_visibility_timeout_is_extended_while_the_handler_runs(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:

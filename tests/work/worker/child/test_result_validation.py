@@ -125,6 +125,7 @@ def test_invalid_verdict_rejects_the_result(client: Client, pair: Path) -> None:
         handle.result(timeout=60)
 
 
+@pytest.mark.long
 def test_result_survives_a_crash_during_its_validation(
     client: Client, new_worker: NewWorker, tmp_path: Path, targets: tuple[str, ...]
 ) -> None:

@@ -299,6 +299,7 @@ def test_a_task_waits_for_one_of_another_shard(
         assert (done.state, done.attempt) == ("succeeded", 1)
 
 
+@pytest.mark.long
 def test_a_loop_that_is_killed_after_a_checkpoint_asks_and_spawns_anew(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
