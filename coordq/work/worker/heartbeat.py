@@ -205,7 +205,7 @@ class Heartbeat:
         if kind is BeatKind.FULL or len(claims) > CHUNK:
             return False
         info = self.info()
-        if _status_in(info) != state.sent_status:
+        if _without_counters(info) != state.sent_status:
             return False
         # Report a change between idle and busy at once. Otherwise `coordq top` would show the old
         # state for up to three heartbeats.
@@ -291,7 +291,7 @@ class Heartbeat:
         if reply.known:
             state.sent_info = encoded_info
             state.joined_as = incarnation
-            state.sent_status = _status_in(info)
+            state.sent_status = _without_counters(info)
             state.sent_busy = _is_busy(info)
         else:
             ahead_ms = reply.now_ms - state.schedule.redis_ms(clock.monotonic())
@@ -356,7 +356,7 @@ def _is_busy(info: WorkerInfo) -> bool:
     return bool(info.running or info.messages_running)
 
 
-def _status_in(info: WorkerInfo) -> WorkerInfo:
+def _without_counters(info: WorkerInfo) -> WorkerInfo:
     """Returns the worker's info without the counters, which may reach Redis a few seconds late.
 
     A change to any other field forces a full heartbeat.
