@@ -104,10 +104,10 @@ async def _split_off_notices(
     taken: set[str] = set()
     left_to_others: set[str] = set()
     for worker in await read_workers(engine):
-        claiming = worker.status.agents if worker.status.state == "running" else []
+        claiming = worker.typed_info.agents if worker.typed_info.state == "running" else []
         its_routes = {route for route in routes if _has_handler(route, claiming)}
         taken |= its_routes
-        if own_queues and own_queues.isdisjoint(worker.status.queues):
+        if own_queues and own_queues.isdisjoint(worker.typed_info.queues):
             left_to_others |= its_routes
     ours = {one for one in taken - left_to_others if agents is None or _has_handler(one, agents)}
     rest = [one for one in lists if one.route not in taken]
@@ -153,11 +153,11 @@ async def _split_by_catalog(
     needing_a_worker = {ready_list.queue for ready_list in lists if ready_list.route not in known}
     if needing_a_worker:
         for worker in await read_workers(engine):
-            if worker.status.agents:  # The worker has loaded its code.
+            if worker.typed_info.agents:  # The worker has loaded its code.
                 # This worker's queues need no first worker. The exception is the queue of `on_end`
                 # callbacks. `lists` contains only callbacks that no live worker can run, so this
                 # worker is of no use to them.
-                needing_a_worker -= set(worker.status.queues) - {END_NOTICE.QUEUE}
+                needing_a_worker -= set(worker.typed_info.queues) - {END_NOTICE.QUEUE}
     # An empty catalog means that no worker has run yet, so assume that all tasks have handlers.
     trusted = set() if names else needing_a_worker
     handled = [one for one in lists if one.route in known or one.queue in trusted]

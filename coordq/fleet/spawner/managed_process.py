@@ -145,7 +145,7 @@ class ManagedProcess:
     def update(self, view: WorkerView) -> None:
         """Updates the process's counters and phase from its entry in the worker registry."""
         self.worker = view.name
-        info = view.status
+        info = view.typed_info
         tasks = _count_tasks(info)
         self.running = tasks.running + info.messages_running
         self.ended = tasks.succeeded + tasks.failed + info.messages_ended

@@ -292,7 +292,7 @@ class WorkerGroup:
                 if process.has_name(view.name):
                     self._update(process, partial(process.update, view))
                     if process.phase is ProcessPhase.SERVING:
-                        self._record_declarations(view.status.agents, view.status.queues)
+                        self._record_declarations(view.typed_info.agents, view.typed_info.queues)
         if self.finishing:
             # Wake any fleet command that waits to see whether the exiting workers are still busy.
             self._changes.notify()

@@ -35,7 +35,7 @@ def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
     if gone:
         message += f"; {len(gone)} ended without notice: {join_names(gone)}"
     grade: Grade = "ok" if alive else "info"
-    if stalled := [worker.name for worker in workers if worker.status.state == "stalled"]:
+    if stalled := [worker.name for worker in workers if worker.typed_info.state == "stalled"]:
         message += (
             f"; stalled: {join_names(stalled)}, whose event loop is blocked. "
             "Run `coordq fleet workers dump-stacks NAME`"

@@ -93,7 +93,7 @@ def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
     """Returns the names of the queues that no worker or outside agent takes tasks from."""
     workers = inspection.live_workers
     names = {queue.name for queue in queues}
-    names -= {name for worker in workers for name in worker.status.queues}
+    names -= {name for worker in workers for name in worker.typed_info.queues}
     if names:
         claimants = inspection.read(active_claimants, inspection.client.engine)
         names -= {name for claimant in claimants for name in claimant.queues}

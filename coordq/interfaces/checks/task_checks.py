@@ -89,7 +89,7 @@ def _unserved(inspection: Inspection) -> Iterator[CheckFinding]:
     )
     scheduled = client.tasks.list(state="scheduled", limit=SCHEDULED_MAX) if stats.workers else []
     claimants = inspection.read(active_claimants, client.engine)
-    served = {name for worker in stats.workers for name in worker.status.queues}
+    served = {name for worker in stats.workers for name in worker.typed_info.queues}
     scaled_to_zero = inspection.on_demand("queues") - served
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):

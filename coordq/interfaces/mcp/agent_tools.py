@@ -126,7 +126,8 @@ async def agent_list(
     if ctx.caller.tenant:
         return answer
     matches = await ctx.client.agents.find(text=query, limit=limit + 1)
-    queues_of = {worker.name: worker.status.queues for worker in await ctx.client.workers.list()}
+    workers = await ctx.client.workers.list()
+    queues_of = {worker.name: worker.typed_info.queues for worker in workers}
     agents = [
         without_empty(
             name=agent.name,

@@ -118,7 +118,7 @@ class MetricsExporter:
         return [
             {"targets": [address], "labels": {"instance": worker.name}}
             for worker in workers
-            if _ADDRESS.fullmatch(address := worker.status.health or "")
+            if _ADDRESS.fullmatch(address := worker.typed_info.health or "")
         ]
 
     def _own_samples(self) -> Iterator[Sample]:

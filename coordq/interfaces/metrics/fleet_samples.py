@@ -182,7 +182,7 @@ class FleetReader:
             yield defined.BREAKERS, (state,), states[state]
 
     async def _read_workers(self) -> AsyncIterator[Sample]:
-        infos = [worker.status for worker in await read_workers(self._engine)]
+        infos = [worker.typed_info for worker in await read_workers(self._engine)]
         states = Counter(info.state for info in infos)
         for state in ("running", "draining", "stalled"):
             yield defined.WORKERS, (state,), states[state]

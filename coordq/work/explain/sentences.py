@@ -96,8 +96,8 @@ def _claimant_names(task: Task, claimants: Iterable[Claimant]) -> list[str]:
 
 
 def _accepting_workers(task: Task, workers: Sequence[WorkerView]) -> list[WorkerView]:
-    able = (worker for worker in workers if can_claim(worker.status, task))
-    return [worker for worker in able if worker.status.state == "running"]
+    able = (worker for worker in workers if can_claim(worker.typed_info, task))
+    return [worker for worker in able if worker.typed_info.state == "running"]
 
 
 def explain_task(
@@ -255,7 +255,7 @@ def _explain_state(
         return _explain_ready_task(task, details, workers, _claimant_names(task, claimants))
     sentence = _EXPLAIN[task.state](task)
     if task.state is TaskState.RUNNING:
-        stalled = {worker.name for worker in workers if worker.status.state == "stalled"}
+        stalled = {worker.name for worker in workers if worker.typed_info.state == "stalled"}
         worker_name, _, _child = str(task.worker).rpartition("/")
         if worker_name in stalled:
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
@@ -427,7 +427,7 @@ def _explain_ready(
         return _explain_limit(details.limit_wait)
     if obstacle is Obstacle.NOT_ACCEPTING:
         return _explain_not_accepting(
-            [worker for worker in workers if can_claim(worker.status, task)]
+            [worker for worker in workers if can_claim(worker.typed_info, task)]
         )
     return _explain_position(task, details, _accepting_workers(task, workers), claimant_names)
 
@@ -436,7 +436,7 @@ def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
     """Returns an extra sentence if the task may change queues once a worker declares it."""
     if not task.was_undeclared or "queue" in (task.spec.given_options or ()):
         return ""
-    if not workers or any(_serves_route(worker.status, task.spec.route) for worker in workers):
+    if not workers or any(_serves_route(worker.typed_info, task.spec.route) for worker in workers):
         return ""
     return " It gets its declared queue and options when a worker declares it."
 
@@ -452,7 +452,7 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
 
 
 def _explain_unserved_hook(route: str, workers: Sequence[WorkerView]) -> str:
-    if any(_serves_route(worker.status, route) for worker in workers):
+    if any(_serves_route(worker.typed_info, route) for worker in workers):
         return ""
     _role, _capabilities, agent = read_requirement(route.partition("@")[2])
     return (
@@ -468,24 +468,25 @@ def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]
             f" Or let an agent that {_requirements(requirement)} claim it." if requirement else ""
         )
         return f"No worker is alive. Start one with `coordq worker`.{others}"
-    if not any(worker.status.queues for worker in workers):
+    if not any(worker.typed_info.queues for worker in workers):
         return (
             f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
             "their code. If this lasts, read their log."
         )
     _role, _capabilities, assignee = read_requirement(requirement)
-    hosted = {agent.name for worker in workers for agent in worker.status.agents}
+    hosted = {agent.name for worker in workers for agent in worker.typed_info.agents}
     if assignee and assignee not in hosted:
         return (
             f"It is assigned to the agent {assignee!r}, which no live worker has: they have "
             f"{_list_some(sorted(hosted))}. Start its worker, or let it claim the task. No other "
             "agent takes it, not even a stand-in: to hand it over, cancel it and assign it again."
         )
-    serving = [worker for worker in workers if queue in worker.status.queues]
+    serving = [worker for worker in workers if queue in worker.typed_info.queues]
     if not serving:
-        served = _list_some(sorted({name for worker in workers for name in worker.status.queues}))
+        served_queues = {name for worker in workers for name in worker.typed_info.queues}
+        served = _list_some(sorted(served_queues))
         return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
-    if any(_serves_route(worker.status, route) for worker in serving):
+    if any(_serves_route(worker.typed_info, route) for worker in serving):
         return ""
     return _explain_no_agent(queue, route, serving)
 
@@ -493,7 +494,7 @@ def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]
 def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> str:
     """Explains why no worker of a queue has an agent for a task's name and requirements."""
     task_name, _, requirement = route.removeprefix(f"{EXPAND}@").partition("@")
-    agents = [agent for worker in serving for agent in worker.status.agents]
+    agents = [agent for worker in serving for agent in worker.typed_info.agents]
     known = {name for agent in agents for name in agent.tasks}
     if task_name not in known:
         similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)
@@ -508,7 +509,7 @@ def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> 
 def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
     names_by_state: dict[str, list[str]] = {}
     for worker in able:
-        names_by_state.setdefault(worker.status.state, []).append(worker.name)
+        names_by_state.setdefault(worker.typed_info.state, []).append(worker.name)
     causes = []
     for state, names in sorted(names_by_state.items()):
         verb = "is" if len(names) == 1 else "are"
@@ -519,8 +520,8 @@ def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
 def _explain_position(
     task: Task, details: TaskDetails, accepting: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
-    slots = sum(worker.status.slots for worker in accepting)
-    busy = sum(worker.status.running for worker in accepting)
+    slots = sum(worker.typed_info.slots for worker in accepting)
+    busy = sum(worker.typed_info.running for worker in accepting)
     if task.position == 0:
         position = "it is the next"
     elif task.position is None:
@@ -614,7 +615,7 @@ def neighbours_of_stuck_tasks(workers: Sequence[WorkerView]) -> dict[str, dict[s
     """Maps each stuck task's ID to the other tasks and listeners in its process, as {ID: name}."""
     found = {}
     for worker in workers:
-        for child in worker.status.children:
+        for child in worker.typed_info.children:
             for task_id in child.stuck or ():
                 found[task_id] = child.neighbours or {}
     return found

@@ -33,7 +33,7 @@ def test_an_info_is_read_as_it_was_written() -> None:
 
     view = read(info.to_json())
 
-    assert (view.status, view.info) == (info, info.to_json())
+    assert (view.typed_info, view.info) == (info, info.to_json())
 
 
 def test_the_stored_keys_are_those_that_other_versions_read() -> None:
@@ -65,7 +65,7 @@ def test_the_stored_keys_are_those_that_other_versions_read() -> None:
 def test_an_invalid_field_gets_its_default_and_is_not_shown(invalid: dict[str, Any]) -> None:
     view = read({"pid": 7, **invalid})
 
-    assert (view.status, view.info) == (WorkerInfo(pid=7), {"pid": 7})
+    assert (view.typed_info, view.info) == (WorkerInfo(pid=7), {"pid": 7})
 
 
 def test_the_fields_of_a_newer_version_are_shown() -> None:
@@ -73,4 +73,4 @@ def test_the_fields_of_a_newer_version_are_shown() -> None:
 
     view = read(stored)
 
-    assert (view.status, view.info) == (WorkerInfo(agents=[AgentInfo("ada")]), stored)
+    assert (view.typed_info, view.info) == (WorkerInfo(agents=[AgentInfo("ada")]), stored)

@@ -58,7 +58,7 @@ class Janitor(ShardService):
         """Removes the queues that no worker serves, and that are unused on all shards."""
         call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
         workers = await read_workers(term.engine)
-        served = {name for worker in workers for name in worker.status.queues}
+        served = {name for worker in workers for name in worker.typed_info.queues}
         candidates = set(await queue_names(term.engine)) - served
         if removed := await _remove_unused(term, call, candidates):
             for shard in range(term.shards):

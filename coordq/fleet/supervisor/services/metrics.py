@@ -38,7 +38,7 @@ class MetricsAggregator(LeaderService):
             queue.name: {counter: getattr(queue, counter) for counter in COUNTERS}
             for queue in all_queues
         }
-        workers = {worker.name: worker.status for worker in all_workers if worker.info}
+        workers = {worker.name: worker.typed_info for worker in all_workers if worker.info}
         report = self._meter.update(clock.monotonic(), queues, workers)
         await term.run(set_leader_report(term.epoch, "rates", report, REPORT_TTL_MS))
         self.counts["looks"] += 1

@@ -174,7 +174,7 @@ class Demo:
         serving = [
             worker
             for worker in self._client.workers.list()
-            if any(child.state == "serving" for child in worker.status.children)
+            if any(child.state == "serving" for child in worker.typed_info.children)
         ]
         has_workers = len(serving) == sum(map(len, ZONES.values()))
         has_supervisors = len(self._client.fleet.status().supervisors) == len(SUPERVISORS)

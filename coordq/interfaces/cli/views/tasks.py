@@ -364,13 +364,13 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
         Column("Worker", lambda worker: worker.name),
         Column("State", _worker_state),
         Column("Health", health, drop=3),
-        Column("Busy", lambda worker: worker.status.running, right=True),
-        Column("Slots", lambda worker: worker.status.slots, right=True, drop=2),
+        Column("Busy", lambda worker: worker.typed_info.running, right=True),
+        Column("Slots", lambda worker: worker.typed_info.slots, right=True, drop=2),
         Column("Overhead", overhead, right=True, drop=4),
-        Column("Children", lambda worker: len(worker.status.children), right=True, drop=8),
+        Column("Children", lambda worker: len(worker.typed_info.children), right=True, drop=8),
         Column("Heartbeat", _last_heartbeat, right=True, drop=7),
-        Column("Zone", lambda worker: one_line(worker.status.zone or "-"), drop=6),
-        Column("Queues", lambda worker: _names(worker.status.queues), drop=1, truncate=True),
+        Column("Zone", lambda worker: one_line(worker.typed_info.zone or "-"), drop=6),
+        Column("Queues", lambda worker: _names(worker.typed_info.queues), drop=1, truncate=True),
         Column("Agents", _agent_names, drop=5, truncate=True),
     )
 
@@ -380,12 +380,12 @@ def _last_heartbeat(worker: WorkerView) -> str:
 
 
 def _worker_state(worker: WorkerView) -> Cell:
-    state = worker.status.state
+    state = worker.typed_info.state
     return Cell(state, "green" if state == "running" else "yellow")
 
 
 def _agent_names(worker: WorkerView) -> str:
-    return _names([agent.name for agent in worker.status.agents])
+    return _names([agent.name for agent in worker.typed_info.agents])
 
 
 def _names(names: list[str]) -> str:

@@ -50,7 +50,7 @@ def queue_pause(cli: GlobalOptions, *, name: str) -> None:
     """Stop starting tasks from a queue; running tasks continue."""
     known = {queue.name for queue in cli.client.queues.list()}
     for worker in cli.client.workers.list():
-        known.update(worker.status.queues)
+        known.update(worker.typed_info.queues)
     queue = cli.client.queues.pause(name)
     if name not in known:
         hint = did_you_mean(name, known) or "."

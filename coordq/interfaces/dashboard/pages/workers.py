@@ -21,14 +21,14 @@ NO_INFO: Final = WorkerInfo()
 def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
     live = visit.shared(visit.client.workers.list)
-    infos = {worker.name: worker.status for worker in live if worker.info}
+    infos = {worker.name: worker.typed_info for worker in live if worker.info}
     rows = []
     for worker in least_healthy_first(fleet):
         info = infos.get(worker.name, NO_INFO)
         texts = (info.host, info.queues, info.version, info.release)
         if visit.matches(worker.name, *texts) and visit.params["zone"].strip() in {"", worker.zone}:
             rows.append((worker, info, worker.name in infos))
-    versions = Counter((worker.status.version, worker.status.release) for worker in live)
+    versions = Counter((worker.typed_info.version, worker.typed_info.release) for worker in live)
     is_healthy = {zone: set(states) == {"healthy"} for zone, states in fleet.zones.items()}
     zones = sorted(fleet.zones.items(), key=lambda pair: is_healthy[pair[0]])
     return {
@@ -51,7 +51,7 @@ def _worker(visit: Visit) -> Context:
         message = f"No worker is called {name!r}. It may have exited."
         raise NotFound(message, code="worker-not-found")
     live = visit.shared(client.workers.list)
-    info = next((view.status for view in live if view.name == name and view.info), NO_INFO)
+    info = next((view.typed_info for view in live if view.name == name and view.info), NO_INFO)
     sizes = [info.parent_memory_bytes]
     sizes += [child.memory_bytes for child in info.children if child.state != "exited"]
     running = TaskSearch(client.engine, Selection(TaskState.RUNNING, worker=name))

@@ -141,7 +141,7 @@ def _explain_absent_assignees(engine: Engine, children: list[Task]) -> str:
     assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
     workers = read_workers(engine) if assigned else []
     for child in assigned:
-        if not any(can_claim(worker.status, child) for worker in workers):
+        if not any(can_claim(worker.typed_info, child) for worker in workers):
             return (
                 f" Task {child.id} waits for its assignee {child.spec.assignee!r}, and no live "
                 f"worker can run it: see `coordq why {child.id}`."

@@ -133,7 +133,7 @@ class WorkerView:
     heartbeat_age_ms: int
     info: dict[str, Any]
     """The JSON that the worker sent, without the fields that have the wrong type."""
-    status: WorkerInfo
+    typed_info: WorkerInfo
     """The fields of `info` as attributes, with defaults for the missing ones."""
 
     def to_json(self) -> dict[str, Any]:

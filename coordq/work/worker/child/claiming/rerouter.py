@@ -103,7 +103,7 @@ class Rerouter:
         earlier_error = task.error or {}
         rounds = earlier_error.get("reroutes", 0)
         tried = sorted({*earlier_error.get("unreadable_by", ()), self._version})
-        live = [worker.status for worker in workers]
+        live = [worker.typed_info for worker in workers]
         untried = _untried(task, live, tried) or _untried(task, recent, tried)
         body: dict[str, Any] = read_json(error_body(error, error.code))
         # Even if all known code versions have been tried, do not fail the task while a worker is
@@ -138,7 +138,9 @@ class Rerouter:
             if self._valid_until < asked_at:
                 began = clock.monotonic()
                 workers = await read_workers(self._engine)
-                self._workers = [worker for worker in workers if worker.status.state != "draining"]
+                self._workers = [
+                    worker for worker in workers if worker.typed_info.state != "draining"
+                ]
                 self._recent = await self._engine.run(list_code_versions())
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
         return self._workers, self._recent
@@ -158,8 +160,8 @@ def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
     # that yet.
     own_name = (task.worker or "").partition("/")[0]
     for worker in workers:
-        is_loading = worker.name != own_name and worker.status.code_version == ""
-        queues = worker.status.queues
+        is_loading = worker.name != own_name and worker.typed_info.code_version == ""
+        queues = worker.typed_info.queues
         if is_loading and (not queues or task.queue in queues):
             return True
     return False
