@@ -237,6 +237,11 @@ def neighbour() -> None:
 
 
 @agent.task
+async def collect_garbage() -> None:
+    gc.collect()
+
+
+@agent.task
 async def census() -> dict[str, Any]:
     """Returns what this process holds. Memory counts from the first call."""
     if not tracemalloc.is_tracing():

@@ -34,6 +34,8 @@ TASKS = (
     *("nested_step", "parent", "with_clean_up", "async_batch", "sync_batch", "isolated"),
 )
 LISTENERS = ("async_listener", "sync_listener")
+STEP_RESULT_SOURCES = ("type_codec.py", "wire.py")
+"""The files that allocate a step's stored result: when it is written, and when it is read."""
 
 
 @dataclass(frozen=True)
@@ -133,10 +135,12 @@ def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story
     if has_table:
         rows = {(handle.id, ending.state) for handle in handles}
         wait_until(lambda: rows <= _status_rows(tmp_path), what="the status table")
-    with suppress(AssertionError):  # the next line shows the difference
-        wait_until(lambda: not _leftovers(client, descriptors), what="all to be freed")
-        return
-    assert _leftovers(client, descriptors) == []
+    if "timeout" in way:
+        # On a busy machine, a timeout can interrupt a run while it writes or replays a step. Only
+        # the garbage collector frees that step's result. All other data must be freed without it.
+        _assert_freed(client, descriptors, except_from=STEP_RESULT_SOURCES)
+        client.tasks.enqueue("collect_garbage").result(timeout=60)
+    _assert_freed(client, descriptors)
 
 
 def _enqueue(client: Client, way: str) -> list[Any]:
@@ -174,6 +178,17 @@ def _end_process(worker: WorkerProcess, way: str) -> None:
 
 def _census(client: Client) -> Any:
     return client.tasks.enqueue("census").result(timeout=60)
+
+
+def _assert_freed(client: Client, descriptors: int, except_from: tuple[str, ...] = ()) -> None:
+    def remaining() -> list[str]:
+        leftovers = _leftovers(client, descriptors)
+        return [one for one in leftovers if not any(file in one for file in except_from)]
+
+    with suppress(AssertionError):  # the last line shows the difference
+        wait_until(lambda: not remaining(), what="all to be freed")
+        return
+    assert remaining() == []
 
 
 def _leftovers(client: Client, descriptors_before: int) -> list[str]:
