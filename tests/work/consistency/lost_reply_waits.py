@@ -73,7 +73,7 @@ def end_hold(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(held_calls.offer_held(0, "other", "2", 0, [first.id]))
     (second,) = shard.run(claim(0, ClaimRequest("other/0:a", "1", 1, "default", " job "))).claims
 
-    def check(has_claim: bool) -> None:
+    def check(has_claim: object) -> None:
         task = shard.task(first.id)
         assert (has_claim, task.state, task.held, task.error) == (True, "running", False, None)
 
