@@ -43,7 +43,9 @@ def test_why_counts_the_restarts_of_a_task_that_outlasts_its_workers(client: Cli
 
     handle = export.enqueue(client)
     for _ in range(2):
-        with InProcessWorker(client, agent, drain_timeout=0):
+        # A worker with a free slot may have a claim call in flight when it stops. That call can get
+        # the task that the worker has just put back, and the task is then put back once more.
+        with InProcessWorker(client, agent, concurrency=1, drain_timeout=0):
             wait_until(lambda: handle.describe().state == "running")
 
     assert "2 times in a row" in client.tasks.why(handle.id)
