@@ -39,6 +39,7 @@ def client(sentinel_group: SentinelGroup, namespace: str) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.long
 def test_a_failover_under_load_loses_nothing_that_a_replica_had(
     sentinel_group: SentinelGroup, client: Client, namespace: str, tmp_path: Path
 ) -> None:

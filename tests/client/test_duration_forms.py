@@ -95,6 +95,7 @@ def class_names(*hints: ast.expr | None) -> set[str]:
     return {name for hint in hints if hint for name in re.findall(r"\b[A-Z]\w+", ast.unparse(hint))}
 
 
+@pytest.mark.long
 def test_no_public_parameter_takes_only_seconds() -> None:
     """Mypy then makes sure that a `Duration` is converted before it is used as a number."""
     parameters = set(public_parameters())

@@ -178,6 +178,7 @@ def test_a_subscription_stays_with_its_process(client: Client) -> None:
         assert delivery is not None
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_an_open_plan_stays_with_its_process(client: Client) -> None:
     """No more edits arrive in the fork, so it would read an old state for ever."""
@@ -185,6 +186,7 @@ def test_an_open_plan_stays_with_its_process(client: Client) -> None:
         assert in_fork(lambda: list(plan.ids())).startswith("ClientClosed")
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_a_sqlite_store_that_was_in_use_at_the_fork_is_refused(tmp_path: Path) -> None:
     """The fork has half of its parent's transaction, which it can neither finish nor drop."""

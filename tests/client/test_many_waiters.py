@@ -50,6 +50,7 @@ def test_the_next_thread_reads_when_the_first_has_left(
             assert waits[number].result(30) == waits[number + 8].result(30) == number
 
 
+@pytest.mark.long
 def test_greenlets_get_their_results_over_few_connections(
     new_server: Callable[..., Server], new_worker: NewWorker, namespace: str
 ) -> None:
@@ -96,6 +97,7 @@ gevent.joinall([gevent.spawn(produce, number) for number in range(50)], raise_er
 """
 
 
+@pytest.mark.long
 def test_busy_greenlets_take_turns_also_when_patched_late(
     new_server: Callable[..., Server],
 ) -> None:

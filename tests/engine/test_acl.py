@@ -288,6 +288,7 @@ def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
     assert re.search(r"lacks \+hsetnx .*`coordq acl writer --namespace shop`", str(error))
 
 
+@pytest.mark.long
 def test_without_eval_an_admin_loads_the_scripts(
     new_server: Callable[..., Server], namespace: str
 ) -> None:

@@ -37,6 +37,7 @@ def publish_and_drain(client: Client, topic: str, body: object) -> None:
     wait_until(lambda: not any(channel.entries for channel in client.bus.channels()), within=240)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("answers_itself", "expected"), [(False, 93), (True, 648)])
 def test_agents_that_always_reply_are_stopped(
     client: Client, caplog: pytest.LogCaptureFixture, *, answers_itself: bool, expected: int

@@ -518,6 +518,7 @@ def test_one_trace_runs_through_all_processes(
     assert {one.key for one in route.attributes} == names
 
 
+@pytest.mark.long
 def test_the_example_of_the_guides(url: str, exported: list[Any], new_worker: NewWorker) -> None:
     """The command line starts the trace, and the worker's log and metrics are as the pages say."""
     worker = new_worker(targets=(str(SHOP),), health_port=0)
@@ -558,6 +559,7 @@ def isolated() -> int:
 """
 
 
+@pytest.mark.long
 def test_a_collector_that_hangs_holds_up_no_task_and_no_worker(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:

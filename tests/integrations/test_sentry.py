@@ -110,6 +110,7 @@ def events(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
         server.shutdown()
 
 
+@pytest.mark.long
 def test_each_failure_is_one_event_with_its_own_scope(
     events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -180,7 +181,7 @@ def test_secret_arguments_reach_neither_sentry_nor_the_log(
         assert "hunter" not in text
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_broken_end_hook_is_reported_long_before_its_last_attempt(
     events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

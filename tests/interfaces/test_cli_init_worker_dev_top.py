@@ -177,6 +177,7 @@ def test_init_needs_a_writable_folder(shell: Shell, tmp_path: Path) -> None:
     assert shell("fleet", "init", "/proc/nowhere").exit_code == 2
 
 
+@pytest.mark.long
 def test_a_ready_made_agent_runs_from_the_package(shell: Shell, tmp_path: Path) -> None:
     """A project has no copy of it, which would never get a fix."""
     task_id = shell.line("enqueue", "shell", 'command=["echo", "hi"]')
@@ -240,6 +241,7 @@ def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
     assert "importlib" not in done.stderr
 
 
+@pytest.mark.long
 def test_dev_starts_and_ends_all_processes(shell: Shell, client: Client, tmp_path: Path) -> None:
     """Ctrl-C leaves nothing behind."""
     shell("fleet", "init", str(tmp_path))

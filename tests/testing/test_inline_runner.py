@@ -332,7 +332,7 @@ def test_tasks_follow_a_frozen_clock(runner: InlineRunner) -> None:
     assert events == ["2020-01-01T01:00:00+00:00", "2020-01-02T00:00:00+00:00"]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_the_window_of_a_unique_key_follows_a_frozen_clock(runner: InlineRunner) -> None:
     """The key is free again when the test has moved the clock past `unique_for`."""
 
@@ -369,7 +369,7 @@ def test_the_real_redis_is_out_of_reach(
     assert os.environ["COORDQ_URL"] == url
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_task_that_repeats_for_ever_ends_the_test(runner: InlineRunner) -> None:
     """Skipping its delays would never end."""
 

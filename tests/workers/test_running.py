@@ -151,6 +151,7 @@ class Hello(BaseHTTPRequestHandler):
         """Log nothing."""
 
 
+@pytest.mark.long
 def test_fetch(client: coordq.Client) -> None:
     """Without httpx, the error says what to install."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Hello) as site:

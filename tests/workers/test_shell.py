@@ -280,6 +280,7 @@ def test_the_folder_does_not_choose_the_program(ctx: Context, tmp_path: Path) ->
         run(ctx, ["./tool"], cwd=str(tmp_path))
 
 
+@pytest.mark.long
 def test_a_single_folder_must_be_given_as_a_list() -> None:
     """Its characters would be the allowed folders, and "/" is one of them."""
     with pytest.raises(TypeError, match="give a list"):

@@ -88,6 +88,7 @@ def test_a_leader_works_with_the_embedded_server(
     assert capsys.readouterr().out.count("with fencing token") == 3
 
 
+@pytest.mark.long
 def test_the_sum_never_changes_while_writers_are_killed(
     persistent_url: str, namespace: str
 ) -> None:

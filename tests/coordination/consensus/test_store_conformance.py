@@ -383,6 +383,7 @@ async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str)
         assert (await wait_for_voters(store, group.addresses[-3:])).quorum == 2
 
 
+@pytest.mark.long
 async def test_a_voter_is_replaced_under_writes(voters: Any, namespace: str) -> None:
     """The change is safe to repeat, and the new voter is then part of the only majority."""
     async with checked_clients(voters, namespace), opened(voters.url) as store:

@@ -235,6 +235,7 @@ def test_vectors_of_different_embedders_are_never_compared(store: Store) -> None
     assert store.nearest(EAST, "old", ALL, 5) == []
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.forks
 def test_a_forked_child_has_its_own_connection(store: Store) -> None:

@@ -141,6 +141,7 @@ def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet) -> None
     assert len(keys) == 1
 
 
+@pytest.mark.long
 def test_an_item_waits_for_the_task_before_it_whatever_an_edit_says(fleet: PlanFleet) -> None:
     """After a failover, replicas restore "done" for a task that has to be repeated."""
     plan = fleet.open("ada")

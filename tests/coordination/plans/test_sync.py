@@ -189,7 +189,7 @@ def test_closing_the_client_sends_the_last_edits(fleet: PlanFleet) -> None:
     assert "tests" not in ada
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.forks
 def test_a_forked_process_opens_its_own_replica(fleet: PlanFleet) -> None:

@@ -59,6 +59,7 @@ def test_a_killed_judge_does_not_equivocate(
     assert list(before.evidence) == ([] if keeps_journal else ["j0"])
 
 
+@pytest.mark.long
 def test_a_decision_outlives_its_worker_and_redis(
     group: JudgeGroup, server: Server, tmp_path: Path
 ) -> None:

@@ -202,6 +202,7 @@ def told(bus: BusShard) -> int:
     return len(set(bus.keys_of_shard("bus:unread-index:*")))
 
 
+@pytest.mark.long
 def test_many_groups_learn_of_a_message_in_pages(bus: BusShard) -> None:
     """Also those that join a channel that has a stream already; later batches follow."""
     bus.new_group("first", "t", "other")

@@ -54,7 +54,7 @@ def test_judges_without_workers_are_in_the_registry(
     assert not client.agents.recommend("review")
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_judge_with_its_own_key_signs_beside_the_others(
     new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,6 +149,7 @@ def test_a_question_wakes_a_group_that_has_never_run(
     assert events(client, "group-scaled")[0][2] == "0 -> 1: load 1, of which 1 waiting"
 
 
+@pytest.mark.long
 def test_tasks_that_wait_for_a_group_at_zero_are_no_error(
     new_spawner: NewSpawner, client: Client, shell: Shell, tmp_path: Path
 ) -> None:

@@ -137,6 +137,7 @@ def _states(client: Client) -> list[str]:
     return [worker.info["state"] for worker in client.workers.list()]
 
 
+@pytest.mark.long
 def test_second_sigterm_releases_running_tasks(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -159,6 +160,7 @@ def test_second_sigterm_releases_running_tasks(
     )
 
 
+@pytest.mark.long
 def test_sigquit_ends_everything_at_once(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -290,6 +292,7 @@ async def job() -> str:
 """
 
 
+@pytest.mark.long
 def test_a_declared_schedule_wakes_its_group(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:
@@ -300,6 +303,7 @@ def test_a_declared_schedule_wakes_its_group(
     wait_until(lambda: client.tasks.list(state="succeeded"), what="a run")
 
 
+@pytest.mark.long
 def test_a_task_by_name_wakes_a_group_that_has_never_run(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

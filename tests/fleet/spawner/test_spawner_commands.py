@@ -78,6 +78,7 @@ def test_a_restart_says_that_it_ignores_an_edited_file(new_spawner: NewSpawner) 
     assert "the fleet file has changed" in warning
 
 
+@pytest.mark.long
 def test_rolling_restart_stops_if_the_new_worker_does_not_serve(
     new_spawner: NewSpawner, client: Client
 ) -> None:
@@ -186,6 +187,7 @@ def test_spawner_ends_with_the_command_down(idle_spawner: SpawnerProcess) -> Non
         idle_spawner.order(do="down")
 
 
+@pytest.mark.long
 def test_drained_group_does_not_scale_by_itself(new_spawner: NewSpawner, client: Client) -> None:
     """Its neighbour does."""
     rule = "queues = ['slow']\nmin = 0\nmax = 1\nautoscale = { scale_up_age = '0.1s' }\n"
@@ -197,6 +199,7 @@ def test_drained_group_does_not_scale_by_itself(new_spawner: NewSpawner, client:
     assert spawner.group()["state"] == "drained"
 
 
+@pytest.mark.long
 def test_group_executes_one_command_at_a_time(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

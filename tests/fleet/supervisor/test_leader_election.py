@@ -106,7 +106,7 @@ def test_supervisor_ends_without_resigning_when_redis_hangs(
         assert "could not resign" in supervisor.log()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_supervisor_follows_a_failover_away_from_a_hanging_master(
     tmp_path: Path, namespace: str
 ) -> None:

@@ -266,6 +266,7 @@ def test_schedule_fires_once_if_several_supervisors_believe_to_lead(
 # -- with processes -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_new_schedule_runs_in_a_running_fleet(
     client: Client, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:

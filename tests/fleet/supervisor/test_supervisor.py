@@ -89,6 +89,7 @@ def test_leader_that_was_suspended_changes_nothing(
     assert {event.fence for event in after} == {epoch}
 
 
+@pytest.mark.long
 def test_suspended_stand_by_still_takes_over_later(
     shard: ShardClient, new_supervisor: NewSupervisor
 ) -> None:
@@ -122,6 +123,7 @@ def test_second_signal_ends_a_supervisor_at_once(new_supervisor: NewSupervisor) 
     assert supervisor.wait() == 1
 
 
+@pytest.mark.long
 def test_stand_by_that_ends_does_not_affect_the_leader(
     shard: ShardClient, new_supervisor: NewSupervisor
 ) -> None:
@@ -146,6 +148,7 @@ def test_leader_is_elected_again_with_an_epoch_above_that_of_every_shard(
     assert "no longer leads" in supervisor.log()
 
 
+@pytest.mark.long
 def test_settings_of_the_leader_apply(shard: ShardClient, new_supervisor: NewSupervisor) -> None:
     """A stand-by with other settings logs the differences."""
     first = new_supervisor(dead_retention_s=60)
@@ -242,6 +245,7 @@ def test_the_health_page_has_stats_of_services(
     wait_until(lambda: stats("janitor").get("rounds", 0) > 0)
 
 
+@pytest.mark.long
 def test_workers_reclaim_and_promote_tasks_without_a_supervisor(
     shard: ShardClient, new_supervisor: NewSupervisor, new_worker: NewWorker
 ) -> None:
@@ -277,6 +281,7 @@ def fetch(supervisor: SupervisorProcess, path: str) -> tuple[int, dict[str, Any]
         return error.code, json.load(error)
 
 
+@pytest.mark.long
 def test_leader_and_stand_by_are_healthy_and_ready(
     pair: tuple[SupervisorProcess, SupervisorProcess],
 ) -> None:

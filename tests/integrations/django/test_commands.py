@@ -169,6 +169,7 @@ def receivers() -> list[str]:
 """
 
 
+@pytest.mark.long
 def test_the_worker_imports_what_the_views_import(tmp_path: Path, client: Client, url: str) -> None:
     """Projects rely on that for tasks and signal receivers, since Celery's worker does it."""
     project = Project(tmp_path, COORDQ={"URL": url}, ROOT_URLCONF="mysite.urls")

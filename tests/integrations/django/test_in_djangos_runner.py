@@ -24,6 +24,7 @@ def test_tasks_are_enqueued_on_commit_only(tmp_path: Path, redis_url: str) -> No
     assert "Ran 14 tests" in project.manage("test", "checks.on_commit")
 
 
+@pytest.mark.long
 def test_the_inline_runner_shares_the_transaction_of_a_test(tmp_path: Path) -> None:
     """The cases are in `project/checks/inline.py`, and in the guide."""
     tasks = {"default": {"BACKEND": BACKEND}}
@@ -32,6 +33,7 @@ def test_the_inline_runner_shares_the_transaction_of_a_test(tmp_path: Path) -> N
     assert "Ran 9 tests" in project.manage("test", "checks.inline", "shop.tests")
 
 
+@pytest.mark.long
 def test_the_fixture_works_with_pytest_django(tmp_path: Path) -> None:
     """It is the example of the guide."""
     project = Project(tmp_path, COORDQ={"URL": NO_SERVER})
@@ -67,6 +69,7 @@ def test_a_commit_waits_for_a_missing_redis_only_once(
     assert output.count("could not be enqueued after its transaction had committed") == 30
 
 
+@pytest.mark.long
 def test_the_fixtures_for_a_real_worker_override_eager(tmp_path: Path) -> None:
     """The cases are in `project/checks/fixtures.py`."""
     project = Project(tmp_path, COORDQ={"URL": NO_SERVER, "EAGER": True})

@@ -229,7 +229,7 @@ def test_a_project_is_checked_in_the_namespace_of_its_worker(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_flask_project_runs_in_its_context(
     rq_server: Server, queue: Queue, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

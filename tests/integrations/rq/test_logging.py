@@ -38,6 +38,7 @@ def test_a_failed_job_is_logged_once_by_the_handler_of_the_application(
     assert line.startswith("own rq.worker ")
 
 
+@pytest.mark.long
 def test_a_job_that_succeeds_is_logged_once(new_worker: NewWorker, queue: Queue) -> None:
     """RQ gives its logger a level when it is imported, which is no choice of the application."""
     job = queue.enqueue("math.sqrt", 4)

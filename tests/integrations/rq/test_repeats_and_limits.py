@@ -101,6 +101,7 @@ def test_a_kill_behind_the_commit_leaks_no_permit(
     assert (len(runs(first)), len(runs(second)), permit_holders(queue)) == (1, 1, [])
 
 
+@pytest.mark.long
 @needs_rq_3
 def test_a_job_that_is_cancelled_and_killed_leaks_no_permit(
     new_worker: NewWorker, queue: Queue

@@ -211,6 +211,7 @@ def test_commands_end_a_job_for_good(
     assert states == ["cancelled", "cancelled", "failed"]
 
 
+@pytest.mark.long
 def test_nothing_starts_while_suspended_or_paused(
     new_worker: NewWorker, queue: Queue, client: coordq.Client
 ) -> None:

@@ -180,6 +180,7 @@ async def test_a_lost_reply_starts_one_task(
     assert (proxy.dropped, len(client.tasks.list())) == (1, 2)
 
 
+@pytest.mark.long
 async def test_lists_are_filtered_sorted_and_paged(url: str, client: coordq.Client) -> None:
     """More tasks than one call of the script reads; a damaged one harms only itself."""
     async with served(url) as http:

@@ -69,6 +69,7 @@ def test_links_lead_to_every_page(addresses: list[str]) -> None:
     assert {urlsplit(address).path for address in addresses} == {page.path for page in PAGES}
 
 
+@pytest.mark.long
 def test_every_page_is_accessible(addresses: list[str], shop_tab: Tab) -> None:
     """axe-core finds no violation, and the console has no error."""
     for address in one_of_each_page(addresses):
@@ -115,6 +116,7 @@ def test_a_question_is_accessible(shop_tab: Tab) -> None:
     shop_tab.check_all_looks()
 
 
+@pytest.mark.long
 def test_an_empty_page_says_what_fills_it(tab: Tab) -> None:
     """A new user sees these pages first."""
     from coordq.interfaces.dashboard.pages import NAVIGATION

@@ -132,6 +132,7 @@ def test_a_click_does_not_reach_a_proposal_that_has_just_moved(client: Client, t
     assert client.tasks.result(below.task_id, timeout=60)[0] == "rejected"
 
 
+@pytest.mark.long
 def test_a_double_click_answers_one_proposal(client: Client, tab: Tab) -> None:
     """Its second click may come when the next proposal is there."""
     handle = propose(client, "draft")

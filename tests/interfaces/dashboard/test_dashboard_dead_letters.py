@@ -70,6 +70,7 @@ def test_dead_letters_are_filtered_paged_and_deleted(client: Client, tab: Tab) -
     assert client.dead_letters.count() == 1
 
 
+@pytest.mark.long
 def test_a_link_cannot_skip_the_question(client: Client, tab: Tab) -> None:
     """The buttons pass on the page's filters, and nothing else that its URL has."""
     add_letters(client, "no such host", 2)
@@ -101,6 +102,7 @@ def test_the_question_takes_its_time_from_redis(client: Client) -> None:
     assert action.run(visit) == "Deleted 0 dead letters."
 
 
+@pytest.mark.long
 def test_a_damaged_time_does_not_hide_the_others(
     client: Client, dashboard: DashboardProcess
 ) -> None:

@@ -142,7 +142,7 @@ def test_a_topology_with_cycles_is_drawn(
     assert f">{peers}</td>" in content
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_an_agents_page_shows_its_messages_and_takes_none(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -157,6 +157,7 @@ def test_an_agents_page_shows_its_messages_and_takes_none(
     assert client.bus.group("@ada").counters["taken"] == 0
 
 
+@pytest.mark.long
 def test_a_plan_is_a_live_board(client: Client, tab: Tab) -> None:
     """An item moves to the column of its status, and the lost write is shown."""
     sample.add_plan_and_memory(client)
@@ -170,6 +171,7 @@ def test_a_plan_is_a_live_board(client: Client, tab: Tab) -> None:
     expect(tab.page.get_by_role("region", name="In progress")).to_contain_text("Announce it")
 
 
+@pytest.mark.long
 def test_looking_at_plans_and_memory_writes_nothing(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -206,6 +208,7 @@ def test_what_is_missing_spoils_only_its_own_view(
     assert "refurbished phones" in server.content("/plans?view=memory", cookie)
 
 
+@pytest.mark.long
 def test_an_empty_view_says_what_fills_it(dashboard: DashboardProcess) -> None:
     """The first view of each page is checked with all other pages."""
     paths = [f"/agents?view={view}" for view in ("topology", "breakers", "topics", "sessions")]

@@ -97,6 +97,7 @@ def test_a_long_chain_has_only_the_table(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("1 to 50 of 300 nodes")
 
 
+@pytest.mark.long
 def test_flows_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     """The list does not count the flows that it has not read."""
     for name in ["old"] + ["new"] * 51:

@@ -50,6 +50,7 @@ def content(link: str) -> str:
         return wait_until(lambda: browser.get(page.url, headers={"X-Coordq-Version": "-"}).text)
 
 
+@pytest.mark.long
 def test_dev_takes_a_free_port(tmp_path: Path, client: Client, url: str) -> None:
     """A second project can run beside the first, and its dashboard ends with it."""
     client.tasks.enqueue("resize", queue="thumbnails")

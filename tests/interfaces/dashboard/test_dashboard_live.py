@@ -92,6 +92,7 @@ def test_an_update_keeps_what_is_open_in_a_task(client: Client, tab: Tab) -> Non
     ]
 
 
+@pytest.mark.long
 def test_output_is_shown_as_it_streams(client: Client, tab: Tab) -> None:
     """The output of a step that has failed goes away, and that of its retry is shown."""
     agent, turns = coordq.Agent("writer"), threading.Semaphore(0)

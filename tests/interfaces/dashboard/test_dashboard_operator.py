@@ -69,6 +69,7 @@ def test_requeueing_the_dead_letters_of_one_error(shop: Shop, operator: Tab) -> 
     assert shop.client.dead_letters.count() == others
 
 
+@pytest.mark.long
 def test_finding_the_consumer_that_holds_up_a_topic(shop: Shop, operator: Tab) -> None:
     """Another group has the larger lag, but in another topic."""
     bus = shop.client.bus

@@ -56,6 +56,7 @@ def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("'yesterday' is not a time.")
 
 
+@pytest.mark.long
 def test_tasks_are_found_by_their_arguments(client: Client, tab: Tab) -> None:
     """The search keeps its text across tabs, matches no secret, and offers no bulk cancel."""
     succeeded = client.tasks.enqueue("charge", {"order": "A-123"}).id
@@ -80,6 +81,7 @@ def test_tasks_are_found_by_their_arguments(client: Client, tab: Tab) -> None:
     tab.check_accessibility()
 
 
+@pytest.mark.long
 def test_a_long_search_is_continued(client: Client, tab: Tab) -> None:
     """One page looks at up to 10,000 tasks, and says that the search has not reached the end."""
     oldest = client.tasks.enqueue("ship", {"order": "A-123"})
@@ -94,6 +96,7 @@ def test_a_long_search_is_continued(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("more tasks; the search is complete")
 
 
+@pytest.mark.long
 def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> None:
     """Tasks that do not match, or that arrive after the question, stay. Ended ones don't count."""
     end(client, client.tasks.enqueue("job", queue="mail").id, "succeeded")
@@ -111,6 +114,7 @@ def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> 
     assert other.describe().state == late.describe().state == "ready"
 
 
+@pytest.mark.long
 def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
     """A failed step has its errors, and the question says what will run again."""
     agent = coordq.Agent("a")
@@ -133,6 +137,7 @@ def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
     assert [step.key for step in client.tasks.steps(handle.id)] == ["fetch"]
 
 
+@pytest.mark.long
 def test_a_held_task_is_found_from_the_overview_and_resumed(client: Client, tab: Tab) -> None:
     """The question names the rejection, and the page later says who has passed over it."""
     handle = held_refund(client)

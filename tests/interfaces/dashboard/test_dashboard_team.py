@@ -93,6 +93,7 @@ def test_the_pages_of_a_job_whose_worker_was_restarted(client: Client, tab: Tab)
     assert 0 < so_far.running_ms <= times.running_ms < times.elapsed_ms
 
 
+@pytest.mark.long
 def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None:
     """A thousand items become a few boxes. A cycle or a missing item does not break the page."""
     with client.plans.open("large", me="ada") as plan:
@@ -112,6 +113,7 @@ def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None
     expect(tab.content).to_contain_text("This plan has no items.")
 
 
+@pytest.mark.long
 def test_spending_counts_the_tasks_of_all_items(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -170,6 +172,7 @@ def test_spending_counts_each_descendant_once(redis_url: str, shards: int) -> No
             wait_until(lambda: costs("chapter") == {"inner": 13})
 
 
+@pytest.mark.long
 def test_the_items_of_a_plan_are_in_the_timeline_of_its_orchestrator(
     client: Client, url: str, tab: Tab
 ) -> None:

@@ -24,6 +24,7 @@ def read(dashboard: DashboardProcess, path: str) -> str:
     return " ".join(html.unescape(re.sub(r"<[^>]*>", "", content)).split())
 
 
+@pytest.mark.long
 def test_a_backlog_does_not_hide_the_oldest_task(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -39,6 +40,7 @@ def test_a_backlog_does_not_hide_the_oldest_task(
     assert "No matching task" in read(dashboard, "/tasks?state=ready&queue=unknown")
 
 
+@pytest.mark.long
 def test_the_overview_names_a_data_loss(client: Client, dashboard: DashboardProcess) -> None:
     """Another process has noticed it."""
     client.tasks.enqueue("job")
@@ -48,6 +50,7 @@ def test_the_overview_names_a_data_loss(client: Client, dashboard: DashboardProc
     assert f"Data loss{loss}." in read(dashboard, "/")
 
 
+@pytest.mark.long
 def test_the_overview_names_a_limit_that_holds_tasks_back(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -67,6 +70,7 @@ def test_the_overview_names_a_limit_that_holds_tasks_back(
     assert "2 tasks may not start yet because of openai." in read(dashboard, "/")
 
 
+@pytest.mark.long
 def test_a_group_says_that_it_has_several_messages(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -88,6 +92,7 @@ def test_a_text_is_not_shortened_into_a_longer_one() -> None:
     assert "100 more characters" in rendering.shorten("x" * 300, 200)
 
 
+@pytest.mark.long
 def test_an_approval_of_a_flow_has_the_name_of_the_flow(
     client: Client, dashboard: DashboardProcess
 ) -> None:
@@ -100,6 +105,7 @@ def test_an_approval_of_a_flow_has_the_name_of_the_flow(
     assert "coordq.approval" not in read(dashboard, "/")
 
 
+@pytest.mark.long
 def test_a_task_that_waits_shows_its_failed_attempts(
     client: Client, dashboard: DashboardProcess
 ) -> None:

@@ -46,6 +46,7 @@ def kill(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("jq"), reason="the shell agent needs jq")
 async def test_only_the_tested_and_reviewed_commit_is_merged(
     url: str, shell: Shell, tmp_path: Path

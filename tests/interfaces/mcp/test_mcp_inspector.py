@@ -44,6 +44,7 @@ def list_and_call(home: Path, client: Client, *server: str) -> None:
     assert client.tasks.get(answer["structuredContent"]["id"]).args == {"name": "Ada"}
 
 
+@pytest.mark.long
 def test_over_stdio(client: Client, url: str, tmp_path: Path) -> None:
     """Editors start the server this way; `--strict` checks that all models take the schemas."""
     list_and_call(tmp_path, client, "coordq", "mcp", "-e", f"COORDQ_URL={url}")

@@ -88,6 +88,7 @@ def test_three_clients_finish_a_plan_once_although_one_is_killed(
         assert client.agents.get("eve").state == "offline"
 
 
+@pytest.mark.long
 async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client, url: str) -> None:
     """A model may think for longer than any lease, and calls no tool meanwhile."""
     task = client.tasks.enqueue("review", capabilities=["python"])
@@ -103,6 +104,7 @@ async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client,
     assert (task.result(), task.describe().attempt) == (1, 1)
 
 
+@pytest.mark.long
 async def test_a_restarted_client_takes_over_its_claims(client: Client, url: str) -> None:
     """The server gives back exactly the claims that it renews, which shows without a wait."""
     task = client.tasks.enqueue("review")
@@ -114,6 +116,7 @@ async def test_a_restarted_client_takes_over_its_claims(client: Client, url: str
     assert task.describe().state == "ready"
 
 
+@pytest.mark.long
 async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
     client: Client, url: str
 ) -> None:
@@ -161,6 +164,7 @@ def test_the_task_of_a_server_that_is_ended_goes_to_the_next_agent(
     assert claimed.id == task.id
 
 
+@pytest.mark.long
 async def test_a_server_that_starts_without_redis_says_so_and_recovers(
     proxy: LossyProxy, namespace: str
 ) -> None:
@@ -180,6 +184,7 @@ async def test_a_server_that_starts_without_redis_says_so_and_recovers(
         await wait_until_async(works)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tool", ["task_claim", "message_read"])
 async def test_what_a_cancelled_call_has_taken_is_given_back(
     client: Client, proxy: LossyProxy, namespace: str, tool: str
@@ -202,6 +207,7 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         assert (task.describe().attempt, task.describe().crashes) == (int(tool == "task_claim"), 0)
 
 
+@pytest.mark.long
 async def test_messages_are_acknowledged_only_after_they_were_returned(
     client: Client, proxy: LossyProxy, namespace: str
 ) -> None:
@@ -232,6 +238,7 @@ async def test_an_agent_goes_on_when_another_client_of_its_name_exits(
         assert (await call("message_read"))["messages"][0]["sender"] == "ada-2"
 
 
+@pytest.mark.long
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
     """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
     async with over_stdio(url) as call, asyncio.timeout(60):
@@ -251,6 +258,7 @@ def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:
     )
 
 
+@pytest.mark.long
 async def test_the_tools_that_read_need_no_right_to_write_in_redis(
     new_server: Callable[..., Server],
 ) -> None:
@@ -277,6 +285,7 @@ async def test_the_tools_that_read_need_no_right_to_write_in_redis(
         assert await call("agent_list") == {"tasks": [], "agents": [], "has_more": False}
 
 
+@pytest.mark.long
 async def test_a_name_and_its_work_return_after_a_restart(url: str, client: Client) -> None:
     """A second client gets neither while the first lives, and both as soon as it was killed."""
     async with over_stdio(url) as second:

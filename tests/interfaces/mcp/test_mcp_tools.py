@@ -182,6 +182,7 @@ def test_a_chunked_body_is_accepted_up_to_the_limit(
     assert (response.status_code, '"result"' in response.text) == (status, status == 200)
 
 
+@pytest.mark.long
 async def test_nothing_that_failed_during_an_outage_happens_later(
     proxy: LossyProxy, tmp_path: Path
 ) -> None:

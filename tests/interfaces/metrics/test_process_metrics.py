@@ -78,6 +78,7 @@ def test_a_worker_reports_on_itself_and_its_children(
     assert "coordq_tasks" not in found
 
 
+@pytest.mark.long
 def test_a_supervisor_lists_the_ports_of_workers(
     client: Client, new_supervisor: NewSupervisor, new_worker: NewWorker
 ) -> None:
@@ -98,6 +99,7 @@ def test_a_supervisor_lists_the_ports_of_workers(
     assert targets() == []
 
 
+@pytest.mark.long
 def test_only_the_leader_reports_on_the_fleet(
     client: Client, new_supervisor: NewSupervisor
 ) -> None:
@@ -138,6 +140,7 @@ def test_a_partition_is_counted_and_timed(
     assert scrape(leader)("coordq_partitions_total") >= 1
 
 
+@pytest.mark.long
 def test_a_scrape_answers_while_redis_is_away(
     new_server: Any, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:
@@ -181,6 +184,7 @@ def test_a_scrape_without_redis_needs_no_thread(new_server: Any) -> None:
     assert b"coordq_redis_up 0" in asyncio.run(read())
 
 
+@pytest.mark.long
 def test_bad_clients_do_not_disturb_the_health_port(new_supervisor: NewSupervisor) -> None:
     """Scanners send anything, or nothing. The process still answers, and logs no traceback."""
     supervisor = new_supervisor(health_port=0)

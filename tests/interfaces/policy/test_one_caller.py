@@ -70,6 +70,7 @@ def read_to_end(connection: socket.socket) -> bytes:
     return b"".join(iter(lambda: connection.recv(65536), b""))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["api", "mcp --http", "a2a", "dashboard"])
 def test_open_requests_are_bounded_and_end_with_the_rights_of_their_token(
     client: coordq.Client, redis_url: str, namespace: str, tmp_path: Path, command: str

@@ -185,6 +185,7 @@ def test_later_readers_are_told_why_the_data_is_gone(server: Server, client: coo
     assert [item.kind for item in with_steps.stream()] == ["end"]
 
 
+@pytest.mark.long
 def test_show_and_the_dashboard_still_display_the_task(
     server: Server, client: coordq.Client
 ) -> None:

@@ -92,6 +92,7 @@ print(start.name)
 LOAD = "import sys; from coordq.work.worker.child.startup.loader import load; load(sys.argv[1:])"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_package", [True, False])
 def test_a_file_has_one_path_however_it_is_loaded(tmp_path: Path, *, is_package: bool) -> None:
     """Otherwise no worker would run the tasks that a script enqueues."""

@@ -113,6 +113,7 @@ def test_a_reply_without_await_fails_the_question(client: Client) -> None:
             client.bus.ask("shop", {}, timeout=60)
 
 
+@pytest.mark.long
 def test_an_isolated_task_is_checked(client: Client) -> None:
     """Its context lives in another process."""
     with InProcessWorker(client, agent), pytest.raises(TaskFailed, match="not-awaited"):

@@ -95,7 +95,7 @@ def _send_from_fork() -> None:
     asyncio.run(send_mail.delay_async(20))
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.forks
 def test_forks_may_use_the_default_client(client: Client) -> None:
@@ -168,7 +168,7 @@ ORIGINS = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_all_code_in_a_worker_reaches_its_redis(client: Client, tmp_path: Path) -> None:
     """`--url` and `--namespace` win over the environment, also in what a handler starts."""
     (tmp_path / "app.py").write_text(APPLICATION)

@@ -212,6 +212,7 @@ def test_a_handler_that_continues_from_a_checkpoint_keeps_its_earlier_chunks(
     assert [one.chunk for one in read(start(client, handler))[:-1]] == list("#0123")
 
 
+@pytest.mark.long
 def test_the_chunks_of_a_crashed_process_are_dropped(client: Client, tmp_path: Path) -> None:
     """The next process learns from Redis which steps have emitted."""
     items = read(client.tasks.enqueue("crash_once", {"marker": str(tmp_path / "crashed")}))

@@ -188,6 +188,7 @@ def small(text: list[str]) -> None: ...
 """
 
 
+@pytest.mark.long
 def test_a_worker_warns_of_declarations_without_effect(url: str, tmp_path: Path) -> None:
     """A task would run without its transaction, and batches would be smaller than declared."""
     (tmp_path / "app.py").write_text(DECLARATIONS)

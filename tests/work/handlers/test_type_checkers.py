@@ -126,8 +126,12 @@ def write_programs(folder: Path) -> list[Path]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("checker", "options"),
-    [("mypy", []), ("basedpyright", ["--pythonpath", sys.executable])],
-    ids=["mypy", "pyright"],
+    [
+        pytest.param("mypy", [], id="mypy"),
+        pytest.param(
+            "basedpyright", ["--pythonpath", sys.executable], id="pyright", marks=pytest.mark.long
+        ),
+    ],
 )
 def test_typical_mistakes_are_reported_and_the_examples_are_clean(
     checker: str, options: list[str], tmp_path: Path

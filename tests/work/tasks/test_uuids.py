@@ -174,6 +174,7 @@ def test_commands_take_uuids(client: Client, redis_url: str) -> None:
     assert task_id in shell.line("cancel", chosen)
 
 
+@pytest.mark.long
 def test_the_dashboard_finds_a_task_by_its_uuid(client: Client, redis_url: str) -> None:
     """People paste it into the search box."""
     pytest.importorskip("uvicorn")

@@ -169,7 +169,7 @@ def test_a_runner_keeps_tests_from_the_configured_redis(redis_url: str, namespac
             real.tasks.enqueue("send_mail")
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("way", "options"),
     [("configure", ["-p", "2"]), ("dotenv", ["--preload"]), ("boot", [])],
@@ -189,7 +189,7 @@ def test_a_worker_uses_the_redis_of_its_application(
         assert "error: child" not in worker.log()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("way", "words"),
     [
@@ -212,7 +212,7 @@ def test_a_worker_that_was_given_another_redis_exits(
     assert "serves:" not in done.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_fleet_does_not_go_on_with_the_embedded_server(redis_url: str, namespace: str) -> None:
     """Its spawner and supervisor cannot follow the workers to another Redis."""
     write_application("dotenv", redis_url, namespace)
@@ -224,7 +224,7 @@ def test_a_fleet_does_not_go_on_with_the_embedded_server(redis_url: str, namespa
         fleet.stop()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_worker_may_spell_the_same_redis_differently(redis_url: str, namespace: str) -> None:
     """Workers often have other credentials or timeouts than the service."""
     write_application("configure", redis_url, namespace)
@@ -276,7 +276,7 @@ def test_run_worker_serves_an_agent_until_it_is_stopped(redis_url: str, namespac
         assert "after the worker" in worker.log()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(("script", "preload"), [("tasks.py", False), ("main.py", True)])
 def test_run_worker_without_a_main_guard_fails_and_says_why(script: str, *, preload: bool) -> None:
     """Otherwise each child would start a worker of its own."""
@@ -291,7 +291,7 @@ def test_run_worker_without_a_main_guard_fails_and_says_why(script: str, *, prel
     assert 'under `if __name__ == "__main__":`' in done.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(("script", "preload"), [("serve.py", False), ("bin/serve", True)])
 def test_the_set_up_of_the_script_of_run_worker_applies_to_tasks(
     url: str, client: coordq.Client, script: str, *, preload: bool
@@ -308,7 +308,7 @@ def test_the_set_up_of_the_script_of_run_worker_applies_to_tasks(
     assert "in strict order (with --queues default:1,mail:1 they take turns)" in done.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(("package", "imports"), [("shop", 2), ("tool", 1)])
 def test_run_worker_imports_only_the_main_module_of_the_application(
     url: str, package: str, imports: int
@@ -353,7 +353,7 @@ def test_a_command_says_that_it_ignores_a_dotenv_file() -> None:
     assert ".env" not in python("-m", "coordq", "list", "--url", "embedded://").stderr
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize("first_use", ["plan edit p build", "agent register ada", "worker"])
 def test_a_command_says_that_it_has_fallen_back_to_an_unused_redis(first_use: str) -> None:
     """The application's queue keeps running. A team's first command and later ones are quiet."""

@@ -166,6 +166,7 @@ def test_a_process_is_alive_but_not_ready_without_redis(
         assert probe(port, "/healthz") == 200
 
 
+@pytest.mark.long
 def test_a_worker_that_cannot_replace_its_child_without_redis_is_alive(
     new_server: Callable[[], Server], new_worker: NewWorker
 ) -> None:

@@ -49,6 +49,7 @@ def test_a_declared_schedule_runs_with_a_worker_alone(
     assert (client.tasks.get(run.id).queue, client.tasks.get(run.id).priority) == ("slow", "low")
 
 
+@pytest.mark.long
 def test_a_deploy_replaces_and_deletes_and_an_old_worker_does_not_undo_it(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:

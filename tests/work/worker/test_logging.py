@@ -97,6 +97,7 @@ def test_text_names_the_task_and_cannot_be_forged(
         assert re.match(r"\d\d:\d\d:\d\d worker |  \| ", line)
 
 
+@pytest.mark.long
 def test_json_has_the_task_and_extra_fields(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -296,6 +297,7 @@ def quick() -> None:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("set_up", ["", "logging.getLogger().addHandler(logging.StreamHandler())"])
 def test_each_task_of_a_backlog_has_one_line(
     new_worker: NewWorker, client: Client, tmp_path: Path, set_up: str
@@ -318,6 +320,7 @@ def mark(record):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "set_up",
     [

@@ -156,6 +156,7 @@ def test_two_agents_cannot_share_a_schedule_name(start: Start, tasks: tuple[str,
         start(agent_with("blog", tasks[1], schedule=nightly, role="writer"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{"processes": 2}, {"preload": True}], ids=["two", "preload"])
 def test_the_later_process_exits_and_names_both_files(
     new_worker: NewWorker, tmp_path: Path, options: dict[str, Any]
@@ -181,6 +182,7 @@ def test_the_later_process_exits_and_names_both_files(
     assert "serves" not in blog.log()
 
 
+@pytest.mark.long
 def test_a_reload_may_rename_the_agent(new_worker: NewWorker, tmp_path: Path) -> None:
     """A worker does not conflict with its own previous code."""
     file = tmp_path / "tasks.py"

@@ -36,6 +36,7 @@ def write_shop(folder: Path, price: int = 1) -> tuple[str]:
     return (str(package / "tasks.py"),)
 
 
+@pytest.mark.long
 def test_the_hash_changes_with_the_code_and_not_with_its_folder(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -52,6 +53,7 @@ def test_the_hash_changes_with_the_code_and_not_with_its_folder(
     assert [deploy.release for deploy in client.history.deploys()] == releases[1:]
 
 
+@pytest.mark.long
 def test_a_task_that_succeeds_has_one_line_without_its_values(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

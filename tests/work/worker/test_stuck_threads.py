@@ -161,6 +161,7 @@ def test_a_limit_is_held_until_the_process_of_a_hung_thread_has_ended(
     assert (task.state, task.reason, task.attempt, task.crashes) == ("failed", "timeout", 1, 0)
 
 
+@pytest.mark.long
 def test_a_successor_does_not_use_the_slot_of_a_stuck_task(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:
@@ -172,6 +173,7 @@ def test_a_successor_does_not_use_the_slot_of_a_stuck_task(
     assert client.tasks.get(task_id).state == "cancelled"
 
 
+@pytest.mark.long
 def test_other_tasks_finish_before_a_stuck_thread_is_interrupted(
     new_worker: NewWorker, client: Client, path: Path, tmp_path: Path
 ) -> None:
@@ -212,6 +214,7 @@ def test_the_subprocesses_of_a_stuck_task_end_with_it(
     wait_until(lambda: not Path(f"/proc/{grandchild}/cwd").exists(), what="the end of `sleep`")
 
 
+@pytest.mark.long
 def test_a_message_is_delivered_again_when_its_hung_listener_is_gone(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:
@@ -242,6 +245,7 @@ def test_a_shutdown_runs_the_finally_block_of_a_sync_task(
     assert (handle.describe().state, handle.describe().attempt) == ("ready", 0)
 
 
+@pytest.mark.long
 def test_a_successor_does_not_use_the_slot_of_a_recycled_child(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:
@@ -278,6 +282,7 @@ def test_a_stuck_task_is_not_blamed_when_another_one_blocks_the_loop(
     assert (hung.describe().reason, hung.describe().crashes) == ("timeout", 0)
 
 
+@pytest.mark.long
 def test_a_task_does_not_time_out_while_it_waits_for_a_thread(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:
@@ -288,6 +293,7 @@ def test_a_task_does_not_time_out_while_it_waits_for_a_thread(
     assert client.tasks.enqueue("time_left", timeout=2, max_attempts=1).result(60) > 0
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found in /proc")
 def test_a_call_in_a_process_pool_ends_with_its_task(
     new_worker: NewWorker, client: Client, path: Path

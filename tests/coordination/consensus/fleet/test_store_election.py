@@ -166,6 +166,7 @@ def test_the_leader_adapts_a_topology_through_the_store(
         wait_until(lambda: client.topology.get().set_by == "supervisor", what="a new member")
 
 
+@pytest.mark.long
 def test_a_side_without_a_supervisor_is_read_only_too(
     new_worker: NewWorker, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

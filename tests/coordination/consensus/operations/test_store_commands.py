@@ -62,6 +62,7 @@ def test_the_commands_of_the_guide_exist() -> None:
         parse(["consensus", *shlex.split(line)])
 
 
+@pytest.mark.long
 def test_only_a_majority_changes_the_voters(shell: Shell, namespace: str) -> None:
     """Without one, commands exit with 4, and only stale reads work."""
     with start_cluster() as cluster:

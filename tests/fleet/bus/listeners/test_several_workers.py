@@ -155,6 +155,7 @@ def test_busy_kind_does_not_hold_up_its_mailbox(
     assert [int(body) for body, _ in notes("began")] == [0, -1, *range(1, 600)]
 
 
+@pytest.mark.long
 def test_messages_taken_ahead_go_to_an_idle_worker(
     start: Start, client: Client, notes: ReadNotes
 ) -> None:

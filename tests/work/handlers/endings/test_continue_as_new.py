@@ -77,6 +77,7 @@ def test_signals_and_chunks_are_neither_lost_nor_repeated(client: Client) -> Non
     assert len(client.tasks.steps(handle.id)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["sync", pytest.param("isolated", marks=pytest.mark.integration)])
 def test_each_round_has_its_own_attempts_checkpoint_and_keys(client: Client, name: str) -> None:
     """With the same idempotency key, the second month's payment would be dropped."""

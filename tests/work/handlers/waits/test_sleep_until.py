@@ -66,7 +66,7 @@ def test_a_sleep_that_is_over_stays_over(days: int) -> None:
     check_replay(journal, agent)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_sleep_follows_the_frozen_clock_of_a_test() -> None:
     """By the clock of Redis, its time has long passed."""
     freezegun = pytest.importorskip("freezegun")

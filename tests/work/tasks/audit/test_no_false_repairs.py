@@ -73,6 +73,7 @@ class BackgroundAudits:
         assert [one for report in self.reports for one in report.findings] == []
 
 
+@pytest.mark.long
 def test_audits_during_random_operations_repair_nothing(redis_url: str) -> None:
     """Pages are older than what they are compared with, so differences are only suspicions."""
     queues = type("Walked", (QueueMachine,), {"url": redis_url})()

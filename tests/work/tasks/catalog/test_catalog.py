@@ -258,6 +258,7 @@ print(AgentVersion(agent).digest)
 """
 
 
+@pytest.mark.long
 def test_processes_with_the_same_code_have_one_version() -> None:
     """Neither addresses nor the order of sets are part of it."""
     digests = {subprocess.check_output([sys.executable, "-c", PRINT_VERSION]) for _ in range(2)}

@@ -40,6 +40,7 @@ def burst(folder: Path, client: Client, at_import: str) -> subprocess.CompletedP
     )
 
 
+@pytest.mark.long
 def test_an_import_may_change_the_working_directory(client: Client, tmp_path: Path) -> None:
     """Isolated attempts still find the application, and run in its new directory."""
     (tmp_path / "data").mkdir()
@@ -59,6 +60,7 @@ def test_an_import_that_overrides_the_url_ends_the_worker(client: Client, tmp_pa
     assert "secret" not in done.stderr
 
 
+@pytest.mark.long
 def test_a_failed_import_logs_its_traceback(client: Client, tmp_path: Path) -> None:
     """The frame that raises is often a helper, and only its caller tells what is wrong."""
     (tmp_path / "helpers.py").write_text("def port(): return int(None)")
@@ -71,6 +73,7 @@ def test_a_failed_import_logs_its_traceback(client: Client, tmp_path: Path) -> N
     assert 'helpers.py", line 1' in done.stderr
 
 
+@pytest.mark.long
 def test_monkey_patching_gets_advice(client: Client, tmp_path: Path) -> None:
     """Without it, the worker says "cannot release un-acquired lock", or hangs."""
     pytest.importorskip("gevent")

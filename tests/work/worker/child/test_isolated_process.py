@@ -164,6 +164,7 @@ def test_arguments_context_progress_and_logs_cross_the_process_boundary(agent: A
     assert reporter.reports == [(claim.id, Progress(1, 2, "half", "parts")), (claim.id, "hello")]
 
 
+@pytest.mark.long
 def test_dependencies_and_middleware_run_in_the_isolated_process(target: Path) -> None:
     """That is where the handler needs them."""
     apart, loud = load([str(target)])
@@ -276,6 +277,7 @@ def test_isolated_process_dies_with_its_worker(target: Path, tmp_path: Path) -> 
         wait_until(lambda pid=pid: not alive(pid), what=f"{pid} to end")  # type: ignore[misc]
 
 
+@pytest.mark.long
 def test_limit_of_the_result_size_is_the_same(agent: Agent) -> None:
     """A result is committed by the same script."""
     assert len(outcome_of(agent, claim_of("big")).body) == 800_002
@@ -312,6 +314,7 @@ def test_error_names_the_task_that_is_missing_in_a_changed_file(
     assert "no task 'where'" in error_of(end)["message"]
 
 
+@pytest.mark.long
 def test_targets_of_the_worker_are_loaded_if_the_source_is_unknown(
     agent: Agent, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,6 +326,7 @@ def test_targets_of_the_worker_are_loaded_if_the_source_is_unknown(
     assert outcome_of(agent, claim_of("where", n=1)).kind == "succeeded"
 
 
+@pytest.mark.long
 def test_client_of_an_isolated_task_connects_to_the_workers_redis(
     agent: Agent, redis_url: str, namespace: str
 ) -> None:
@@ -352,6 +356,7 @@ def _our_threads() -> set[threading.Thread]:
     return {one for one in threading.enumerate() if one.name.startswith("coordq-")}
 
 
+@pytest.mark.long
 def test_no_descriptor_or_thread_is_left_open(agent: Agent) -> None:
     """A worker starts thousands of such processes."""
     there = _our_threads()

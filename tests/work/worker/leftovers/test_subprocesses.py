@@ -108,6 +108,7 @@ def targets(tmp_path: Path) -> Iterator[tuple[str]]:
     signal_each(alive(tmp_path / "daemon"), signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_only_an_interruption_ends_subprocesses_and_only_its_own(
     new_worker: NewWorker, client: Client, tmp_path: Path, targets: tuple[str]
 ) -> None:

@@ -182,6 +182,7 @@ def test_forks_share_no_connection_file_position_or_random_numbers(
     assert os.environ["COLLECTOR"].removeprefix("http://") in worker.log()
 
 
+@pytest.mark.long
 def test_each_fork_of_a_django_worker_has_its_own_database_sessions(
     postgres: PostgresServer, client: Client, redis_url: str, tmp_path: Path
 ) -> None:
@@ -258,6 +259,7 @@ def test_each_fork_has_its_own_process_pool_and_event_loop(
     assert [handle.result(timeout=60) for handle in handles] == list(range(len(handles)))
 
 
+@pytest.mark.long
 def test_sentry_and_opentelemetry_export_from_each_fork(
     new_worker: NewWorker,
     client: Client,

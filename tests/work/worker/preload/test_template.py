@@ -109,6 +109,7 @@ def test_forks_report_their_exit_codes_and_can_be_killed(
     assert worker.log().count("has imported") == 1
 
 
+@pytest.mark.long
 def test_death_of_the_template_restarts_no_task(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -181,6 +182,7 @@ def test_hanging_import_does_not_keep_the_worker_from_ending(
         wait_until(lambda: not alive(int(re.findall(r"(\d+) hangs", worker.log())[0])))
 
 
+@pytest.mark.long
 def test_reload_starts_a_new_template(new_worker: NewWorker, client: Client) -> None:
     """An edit that does not import is no reason to give up."""
     worker = new_worker(preload=True, reload=True)
