@@ -168,7 +168,7 @@ ORIGINS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_all_code_in_a_worker_reaches_its_redis(client: Client, tmp_path: Path) -> None:
     """`--url` and `--namespace` win over the environment, also in what a handler starts."""
     (tmp_path / "app.py").write_text(APPLICATION)

@@ -38,6 +38,12 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
     Args:
         signals: The signals that the worker handles. A fork gets their default handlers.
     """
+    from pydantic_core import to_jsonable_python  # The worker's parent does not need it.
+
+    # pydantic-core builds a table of types on first use, and holds a native lock meanwhile. Build
+    # the table now, or a fork could inherit the lock from another handler and hang in `enqueue`.
+    to_jsonable_python("")
+
     pid = os.getpid()
     forking = threading.local()
 
