@@ -120,6 +120,7 @@ nav:
   - Agents:
       - Calling models:
           - agents/steps.md
+          - agents/files.md
           - agents/rewind.md
           - agents/deploys.md
           - agents/approvals.md

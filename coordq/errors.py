@@ -297,6 +297,9 @@ class StoreAccessDenied(CoordqError):
 
 CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     CoordqError: {
+        "workspace-unusable": (
+            "A task's workspace cannot be created, read or written. Check the worker's disk."
+        ),
         "blob-lost": "A large value is missing or damaged in the blob store. Facts: blob.",
         "blocking-wait": (
             "A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."
@@ -422,6 +425,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
     },
     PayloadTooLarge: {
+        "files-too-large": (
+            "A step has changed more in its workspace than can be stored. Exclude the largest "
+            "files, or create them before the first step. Facts: size."
+        ),
         "result-too-large": (
             "A handler's result is too large. Values over 1 MiB need COORDQ_BLOB_URL."
         ),
@@ -519,6 +526,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "journal-mismatch": (
             "A handler no longer matches its journal, so its task is held. Deploy compatible "
             "code, or use `coordq resume`."
+        ),
+        "files-missing": (
+            "A worker lacks files of a task's finished steps, or cannot restore its workspace at "
+            "the same path, so the task is held. Use `ctx.workspace`, or `coordq resume`."
         ),
         "log-full": "A log holds a million batches. Trim it.",
         "manual-transaction": (

@@ -24,6 +24,7 @@ SETTINGS = {
     "MAX_DEPTH": "How deeply a worker lets child tasks be nested. Defaults to 100.",
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",
+    "WORKSPACE_DIR": "Where the workspaces of tasks are created. Defaults to the temporary folder.",
     "CONSENSUS": "The address of etcd. Without it, consensus uses the namespace's Redis.",
     "CONSENSUS_PASSWORD": "The password of etcd, if its address has `***` in its place.",
     "GOSSIP": "The gossip members to join. Defaults to those that are registered in Redis.",

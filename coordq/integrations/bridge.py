@@ -96,6 +96,14 @@ def find_awaitable_context() -> Any:
     return None if ctx is None else awaitable_context(ctx, is_blocking=False)
 
 
+async def on_worker_loop(ctx: Any, work: Coroutine[Any, Any, Any]) -> Any:
+    """Runs a coroutine on the worker's event loop. `ctx` is a result of `awaitable_context`."""
+    if isinstance(ctx, BlockingContext):
+        with _preventing_hang(ctx._ctx):  # noqa: SLF001 - internal API
+            return ctx._backend.run_blocking(work)  # noqa: SLF001 - internal API
+    return await (ctx.on_worker_loop(work) if isinstance(ctx, LoopContext) else work)
+
+
 @contextmanager
 def _preventing_hang(ctx: Context[Any]) -> Iterator[None]:
     """Keeps a handler from waiting for ever for a thread or asyncio task that coordq has ended.

@@ -43,6 +43,7 @@ class FakeBackend:
     """Records a FakeContext's progress, logs, steps and spawns in memory instead of in Redis."""
 
     buffers_chunks = False
+    start_folder = ""
 
     def __init__(self, results: Mapping[str, Any], state: Any) -> None:
         self._entries: list[Entry] = []

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import builtins
 import logging
+import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -556,6 +557,27 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         journal = await export_journal(self._engine, queries.check_task_id(task_id))
         return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
+
+    async def save_files(self, task_id: Id, folder: str | os.PathLike[str]) -> builtins.list[str]:
+        """Writes the stored files of a task's workspace to a new folder.
+
+        The task may be unfinished, or have ended. The folder lacks what is not stored: excluded
+        files, and the files of the starting point that no step has changed. If the task has had
+        several workspaces, the last one with changes is written.
+
+        Returns:
+            The sorted paths of the files and links, relative to the folder.
+
+        Raises:
+            NotFound: The task has no stored files, or a nearly full Redis has deleted them.
+            InvalidInput: The folder exists, or cannot be created.
+            OSError: A file cannot be written. The folder is then removed again.
+            CoordqError: Any error that `get` raises.
+        """
+        with features.loading:
+            from coordq.work.tasks.workspaces.api import save_files
+
+        return await save_files(self._engine, queries.check_task_id(task_id), folder)
 
     async def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""

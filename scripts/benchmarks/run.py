@@ -48,6 +48,7 @@ from benchmarks.state import (
     memory_quality,
     plans,
     steps,
+    workspace,
 )
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -79,6 +80,7 @@ STEPS: dict[str, Step] = {
     "claims": claims.claims,
     "flows": flows.flows,
     "steps": lambda _: steps.steps(),
+    "workspace": lambda _: workspace.workspace(),
     "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
     "memory-million": lambda server: memory.adds(server.url),
@@ -127,6 +129,7 @@ LONG = (
     "listeners",
     "sessions",
     "steps",
+    "workspace",
 )
 """These run only when they are named."""
 USUAL = tuple(name for name in STEPS if name not in LONG)

@@ -71,6 +71,7 @@ class TaskDefaultsDict(DeclaredOptionsDict, total=False):
     no_retry_on: type[Exception] | tuple[type[Exception], ...]
     isolation: Literal["none", "process"]
     check_hints: bool
+    check_files: bool
 
 
 class TaskOptionsDict(DeclaredOptionsDict, total=False):

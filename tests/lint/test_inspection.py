@@ -57,4 +57,5 @@ def test_frames_and_private_parts_of_asyncio_are_read_in_few_modules() -> None:
 def test_no_module_reads_bytecode_or_installs_a_hook() -> None:
     """An audit hook or a trace function slows down all of the user's code."""
     calls_greenlet_settrace = {"engine/sync_loop_runner.py"}  # which sees only switches
-    assert modules_using(FORBIDDEN) == calls_greenlet_settrace
+    notes_written_files = {"work/handlers/replay/files/written_files.py"}  # only once a step runs
+    assert modules_using(FORBIDDEN) == calls_greenlet_settrace | notes_written_files

@@ -235,7 +235,8 @@ async def _run_tool_step(
             return values.dump(await call())
 
     # Record the start, or a replay that takes another path would overlook an interrupted effect.
-    await ctx.step.options(cleanup=options.get("cleanup"))(START + key, _nothing)
+    record_start = agent_steps.without_files(ctx.step.options(cleanup=options.get("cleanup")))
+    await record_start(START + key, _nothing)
     step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
     return values.load(await ctx.step.options(**options)(key, attempt))
 

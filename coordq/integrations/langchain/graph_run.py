@@ -270,9 +270,14 @@ def _note_blocked_loop(caller: GraphCaller) -> None:
     )
 
 
-async def store_record(ctx: Any, key: str, record: object = None) -> Any:
-    """Stores a value as a step that needs no budget. A replay gets the earlier value instead."""
-    options = ctx.step._options._replace(max_attempts=1, is_record=True)  # noqa: SLF001 - internal API
+async def store_record(
+    ctx: Any, key: str, record: object = None, *, with_files: bool = False
+) -> Any:
+    """Stores a value as a step that needs no budget. A replay gets the earlier value instead.
+
+    With `with_files`, the step also stores the changes to the task's workspace.
+    """
+    options = ctx.step._options._replace(max_attempts=1, is_record=True, changes_files=with_files)  # noqa: SLF001 - internal API
     step = StepCaller[Any](ctx.step._run_step, options)  # noqa: SLF001 - internal API
     return await step(key, as_async(lambda: record))
 

@@ -21,7 +21,7 @@ from langgraph.types import PregelExecutableTask
 
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import call_blocking
+from coordq.integrations.bridge import call_blocking, on_worker_loop
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import GraphCaller, settings_of, store_record
 from coordq.integrations.langchain.interrupts import InterruptCall
@@ -40,6 +40,7 @@ from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
+_FAILED_TRY: Final = {"failed": True}
 
 
 async def run_node(
@@ -194,7 +195,7 @@ class NodeRun:
         }
         with self._section.entered(), self._caller.entered():
             if not run.durable_run.sections.has_ended(self._section.id):
-                return await self._execute(stores_record=True)
+                return await self._execute_in_workspace()
             record = await self._read(END)
             if missing := next(_missing_classes(record), None):
                 self._warn(f"The class {missing} is not loaded. Define or import it in a module.")
@@ -211,7 +212,7 @@ class NodeRun:
     async def start_try(self) -> ExitStack:
         """Returns the context manager for the next try of a node that has a RetryPolicy."""
         if self._has_tried and not self._answers:
-            await self._pause({"failed": True})
+            await self._pause(_FAILED_TRY)
         elif self._has_tried:
             self._start_again()  # The next try has to use the draft that a person has approved.
         self._has_tried = True
@@ -232,6 +233,16 @@ class NodeRun:
                 # A model's step is called again if its estimate exceeds a quota. See `model_step`.
                 if error.code != "invalid-limit":
                     raise
+
+    async def _execute_in_workspace(self) -> list[Any]:
+        workspace = self.outer.run.durable_run.workspace_of_caller
+        if workspace is None:
+            return await self._execute(stores_record=True)
+        try:
+            await on_worker_loop(self.ctx, workspace.begin(self._section.id))
+            return await self._execute(stores_record=True)
+        finally:
+            workspace.end(self._section.id)
 
     async def _execute(self, *, stores_record: bool) -> list[Any]:
         run = self.outer.run
@@ -272,7 +283,10 @@ class NodeRun:
     async def _pause(self, reason: object = None) -> None:
         """Stores or replays why the code has to start again. A question is then answered."""
         number = len(self._answers) + self._failed_tries + 1
-        stored = await store_record(self.ctx, f"{PAUSE} {number}", reason)
+        # After a question, the node writes its files again. But a replay skips a failed try, whose
+        # files the next try has seen.
+        is_failure = reason == _FAILED_TRY
+        stored = await store_record(self.ctx, f"{PAUSE} {number}", reason, with_files=is_failure)
         if "question" in stored:
             question = InterruptCall(self._section.id, len(self._answers), stored["question"])
             self._answers.append(await interrupts.answer(self._caller, self.ctx, question))
@@ -289,7 +303,7 @@ class NodeRun:
             record = self._recording.dump(values, _NodeValues) | facts
             patches = {name: changes.add_patch() for name, changes in self._changes.items()}
             record |= {name: found for name, found in patches.items() if found}
-            await store_record(self.ctx, END, record)
+            await store_record(self.ctx, END, record, with_files=True)
         except (CoordqError, RecursionError) as error:
             if getattr(error, "code", "result-not-json") not in _CANNOT_BE_STORED:
                 raise

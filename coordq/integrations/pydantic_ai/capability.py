@@ -422,6 +422,8 @@ class _AgentSteps:
             operation.fallbacks = retries.fallbacks_of(operation.model_run)
         step_key = agent_steps.numbered_key(key, number)
         try:
+            if not operation.model_run:
+                return await ctx.step(step_key, _Operation.run, operation)
             return await agent_steps.model_step(
                 ctx.step,
                 step_key,

@@ -137,10 +137,10 @@ def _explain_held(details: TaskDetails) -> str:
     task = details.task
     release = (task.error or {}).get("release")
     code = f"release {release}" if release else "its worker"
-    sentences = [
-        f"It is held, because the code of {code} does not match its journal.",
-        _message(task),
-    ]
+    cause = f"the code of {code} does not match its journal"
+    if (task.error or {}).get("code") == "files-missing":
+        cause = "its worker does not have the files of its finished steps"
+    sentences = [f"It is held, because {cause}.", _message(task)]
     if not details.cleans_up:
         sentences.append(
             f"You can also rewind it with `coordq retry {task.id} --from STEP`, or cancel it."

@@ -52,6 +52,7 @@ _HANDLER_DEFAULTS: Final = {
     "no_retry_on": (),
     "isolation": "none",
     "check_hints": True,
+    "check_files": True,
 }
 """The arguments of `Agent.task` that `task_defaults` accepts in addition to task options."""
 _PER_FUNCTION_ARGUMENTS: Final = ("name", "schedule", "batch", "validate_by")
@@ -77,8 +78,8 @@ class Agent:
         middleware: Hooks around every task, outermost first.
         dependencies: `Depends(...)` that are opened around every task, without being passed to it.
         task_defaults: Options for all its tasks, such as `{"queue": "mail", "max_attempts": 3}`.
-            It may also contain `retry_on`, `no_retry_on`, `isolation` and `check_hints`. Arguments
-            of `@agent.task(...)` take precedence, and headers are merged.
+            It may also contain `retry_on`, `no_retry_on`, `isolation`, `check_hints` and
+            `check_files`. Arguments of `@agent.task(...)` take precedence, and headers are merged.
         qualified_names: Whether the name of a task begins with the path of its module, as in
             `shop.tasks.send_mail`. A task with `name=` keeps that name.
 
@@ -173,6 +174,7 @@ class Agent:
         retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
         no_retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
         check_hints: bool | None = None,
+        check_files: bool | None = None,
         validate_by: str = "",
         **options: Unpack[DeclaredOptionsDict],
     ) -> TaskDecorator: ...
@@ -188,6 +190,7 @@ class Agent:
         retry_on: Any = None,
         no_retry_on: Any = None,
         check_hints: bool | None = None,
+        check_files: bool | None = None,
         validate_by: Any = "",
         **options: Unpack[DeclaredOptionsDict],
     ) -> Any:
@@ -211,6 +214,9 @@ class Agent:
             check_hints: Whether arguments are checked against the type hints. Defaults to True.
                 With False they are passed as they are, which helps if the hints are wrong. Hints
                 then still restore UUIDs, dates, times, decimals, dataclasses and pydantic models.
+            check_files: Whether the task is held on a worker that lacks files which its finished
+                steps have written below the worker's folder. Defaults to True. Use False if those
+                files are only scratch.
             validate_by: The role of another agent, which must accept each result. That agent's task
                 `validate(task, args, result)` returns true, false, or {"ok": ..., "note": ...}.
                 Otherwise the attempt fails with CoordqError (result-rejected).
@@ -231,6 +237,7 @@ class Agent:
                 "no_retry_on": no_retry_on,
                 "isolation": isolation,
                 "check_hints": check_hints,
+                "check_files": check_files,
             }
             chosen = {name: value for name, value in given.items() if value is not None}
             where = f"task {task_name!r}"
@@ -482,6 +489,7 @@ def _check_settings(where: str, settings: Mapping[str, Any], **facts: str) -> di
         "retry_on": _check_retry_on(where, settings["retry_on"], **facts),
         "no_retry_on": _check_exceptions(where, "no_retry_on", settings["no_retry_on"], **facts),
         "check_hints": _check_flag(where, "check_hints", settings["check_hints"], **facts),
+        "check_files": _check_flag(where, "check_files", settings["check_files"], **facts),
     }
 
 

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import re
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from types import CoroutineType
@@ -60,7 +60,7 @@ from coordq.work.handlers.context_protocols import ContextBackendProtocol, Spawn
 from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
-from coordq.work.handlers.replay.errors.final_errors import mark_replayed
+from coordq.work.handlers.replay.errors.final_errors import mark_final, mark_replayed
 from coordq.work.handlers.replay.identity import (
     ambiguous_key,
     blocks_other_steps,
@@ -90,6 +90,7 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.fleet.bus.publishing import PublishResult
     from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.replay.files.block import WorkspaceBlock
     from coordq.work.handlers.replay.run import DurableRun
     from coordq.work.handlers.replay.sections import Section
     from coordq.work.handlers.replay.steps.steps import StepCall
@@ -557,6 +558,33 @@ class Context(Generic[ClientT]):
             return self._must_be_awaited("step", steps.run(call))
         return steps.run_blocking(call)
 
+    def workspace(self, *, exclude: Sequence[str] = ()) -> WorkspaceBlock:
+        """Gives the task a private folder that survives crashes, retries and waits.
+
+        Write `with ctx.workspace() as folder`, or `async with` in an async task. The folder is a
+        `Path`, which is the same on every worker. It is empty when the block is entered, and is
+        removed when the block is left.
+
+        What the handler puts there before the block's first step is not stored, since a replay
+        creates it again. Every later change is stored with the outcome of a step, and a replay
+        restores it with that outcome. `client.tasks.save_files` reads the stored files.
+
+        Args:
+            exclude: Patterns such as "node_modules", "*.tmp" or "build/cache". Files and folders
+                whose name or relative path matches one are neither stored nor restored.
+
+        Raises:
+            InvalidInput: The block is inside a step, a node or another workspace, or a task without
+                `isolation="process"` changes its working directory to the folder.
+            PayloadTooLarge: A step's changes cannot be stored (`files-too-large`). That is the case
+                above 45 MiB, and without a blob store above 1 MiB once they are compressed and
+                encoded. The task fails even if the handler catches the error.
+            CoordqError: The folder cannot be created, read or written (`workspace-unusable`).
+        """
+        from coordq.work.handlers.replay.files.block import WorkspaceBlock
+
+        return WorkspaceBlock(self, exclude)
+
     @overload
     def emit(self: Context[AsyncClient], chunk: Any) -> Coroutine[Any, Any, None]: ...
     @overload
@@ -620,6 +648,7 @@ class Context(Generic[ClientT]):
         """
         body = dump_checkpoint(self._claim.spec.name, state)
         self._refuse_inside_step("checkpoint")
+        self._refuse_inside_workspace("checkpoint")
         self._warn_in_transaction("checkpoint")
         return self._run_on_backend("checkpoint", lambda run: run.save_checkpoint(body))
 
@@ -1037,6 +1066,7 @@ class Context(Generic[ClientT]):
         from coordq.work.tasks.values.payload import dump_args
 
         self._refuse_inside_step("continue_as_new")
+        self._refuse_inside_workspace("continue_as_new")
         run = self._durable_run("continue_as_new")
         if run.cancellation.earlier_reason:
             run.cancellation.handler_saw_stop = True
@@ -1290,6 +1320,14 @@ class Context(Generic[ClientT]):
                 key=step.key,
             )
 
+    def _refuse_inside_workspace(self, method: str) -> None:
+        if self._run is not None and self._run.workspace is not None:
+            error = InvalidInput(
+                f"ctx.{method} cannot be called inside ctx.workspace, because the next run would "
+                "skip the steps that restore the files. Call it after the block."
+            )
+            raise self._fail(mark_final(error))
+
     def _warn_in_transaction(self, method: str) -> None:
         if not self._asynchronous and self._backend is not None and is_in_transaction():
             warn_once(
@@ -1422,6 +1460,7 @@ class Context(Generic[ClientT]):
                     main_thread=self._main_thread,
                     branches=self._branches,
                     context_type=type(self),
+                    checks_files=self._handler is not None and self._handler.check_files,
                 )
         return self._run
 

@@ -56,6 +56,8 @@ class ContextBackendProtocol(Protocol):
 
     buffers_chunks: bool
     """Whether `ctx.emit` may return before its chunk is stored."""
+    start_folder: str
+    """The folder in which the worker was started, or "" if all runs share one disk anyway."""
 
     @property
     def permits(self) -> PermitsProtocol | None:

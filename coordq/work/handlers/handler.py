@@ -129,6 +129,7 @@ class Handler:
         names: Mapping[str, Any] | None = None,
         validate_by: str = "",
         check_hints: bool = True,
+        check_files: bool = True,
     ) -> None:
         self.agent = agent
         self.fn = fn
@@ -137,6 +138,9 @@ class Handler:
         self.name = name
         self.options = options
         self.isolation = isolation
+        self.declares_isolation = isolation == "process"
+        """Stays true where `isolation` is turned off: in the task's own process, and in tests."""
+        self.check_files = check_files
         self.batch = batch
         """How tasks are grouped into one call, or None if the handler is not batched."""
         self.retry_on = retry_on

@@ -169,6 +169,7 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     await run.scope.finish()
     if run.ended_by is not None or run.is_stopped:
         return
+    await run.written_files.forget_removed()
     if not is_final(error):
         run.clean_up.end()
         run.inner_clean_ups.end_all(run.scope)
@@ -180,7 +181,9 @@ async def check_replay(ctx: Context) -> None:
     """Ends the run with `JournalMismatch` if the handler returned without replaying every entry."""
     has_journal = ctx._backend is not None and ctx._claim.journal is not None
     if has_journal:
-        await ctx._create_run().order.catch_up(None)
+        run = ctx._create_run()
+        run.written_files.check()  # A handler that continues from a checkpoint may have no calls.
+        await run.order.catch_up(None)
 
 
 def has_unread(ctx: Context) -> bool:
@@ -244,6 +247,7 @@ def take_over(ctx: Context, last_write: int) -> None:
     # Turn off the check for journal mismatches. The handler has already passed that check, in this
     # run or an earlier one.
     run.order.expect_nothing()
+    run.written_files.needs_check = False
     run.scope = run.new_scope("", running_task())
     run.writer.continue_after(last_write)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, Literal
@@ -83,6 +83,8 @@ class ReplayChecker:
         self.executor = DryExecutor(agents, clients.get)
         self.executor.on_failure = self._record_error
         self._errors: dict[str, BaseException] = {}
+        self._working_directory = asyncio.Lock()
+        """Held by a task that has its own process in a worker, and so may change the directory."""
         self.runs = BackgroundTasks()
         self.has_timed_out = False
         """Whether a handler took too long. Its threads and asyncio tasks may never end."""
@@ -102,9 +104,11 @@ class ReplayChecker:
             return "unknown", "The code has no handler for it"
         claim = _make_claim(journal, has_redis=self._has_redis)
         handlers = self.executor.handlers
-        if handlers[handlers.key_of(claim)].batch:
+        handler = handlers[handlers.key_of(claim)]
+        if handler.batch:
             return "unchecked", "Its handler takes batches, which have no journal"
-        status, problem = await self._replay(claim)
+        async with self._working_directory if handler.declares_isolation else nullcontext():
+            status, problem = await self._replay(claim)
         return status, mask_texts(problem, secrets_of(claim))
 
     async def _replay(self, claim: Claim) -> tuple[ReplayStatus, str]:

@@ -42,6 +42,7 @@ from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.queues.worker_info import WorkerInfo
+from coordq.work.tasks.workspaces.services import sweep_workspaces
 from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child.reporting.time_accounting import trimmed
@@ -227,6 +228,7 @@ class Worker:
             self._loops.start(guard.run())
         if has_store(self._engine.address):
             self._loops.keep_running(self._sweep_blobs)
+        self._loops.keep_running(sweep_workspaces)
         self._loops.keep_running(partial(flow_cleanup.run, self._engine))
         self._loops.keep_running(partial(plan_cleanup.run, self._engine))
         self._gossip.publish(self._gossip_status)

@@ -3,6 +3,7 @@ import codecs
 import contextlib
 import os
 import shlex
+from pathlib import Path
 
 import coordq
 
@@ -10,10 +11,10 @@ agent = coordq.Agent("coder")
 COMMAND = shlex.split(os.environ["CODING_AGENT"])
 
 
-async def run_program(ctx: coordq.Context, prompt: str) -> None:
+async def run_program(ctx: coordq.Context, prompt: str, folder: Path) -> None:
     # The prompt goes to stdin, where the program cannot mistake it for an option.
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*COMMAND, stdin=pipe, stdout=pipe)
+    process = await asyncio.create_subprocess_exec(*COMMAND, stdin=pipe, stdout=pipe, cwd=folder)
     assert process.stdin is not None
     assert process.stdout is not None
     try:
@@ -31,5 +32,7 @@ async def run_program(ctx: coordq.Context, prompt: str) -> None:
 
 @agent.task(timeout="1h", max_attempts=2)
 async def code(ctx: coordq.Context, prompt: str, seconds: float = 1800) -> str:
-    await ctx.step.options(timeout=seconds)("edit", run_program, ctx, prompt)
+    async with ctx.workspace(exclude=["node_modules"]) as folder:
+        # Check out your repository here, before the first step.
+        await ctx.step.options(timeout=seconds)("edit", run_program, ctx, prompt, folder)
     return "finished"

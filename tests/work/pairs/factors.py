@@ -76,6 +76,7 @@ TASK_OPTIONS: Factors = {
 TASK_OPTIONS_LEFT_OUT = {
     "The values of the factor `unique` set them.": ("unique_for", "on_duplicate"),
     "The values of the factor `handler` set them.": ("isolation", "batch"),
+    "It matters only for steps that write files.": ("check_files",),
     "It is one of the ways to enqueue.": ("depends_on",),
     "Every task of the test sets it.": ("name",),
     "It stores the same schedule as the way `schedule` does.": ("schedule",),

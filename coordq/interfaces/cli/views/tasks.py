@@ -240,7 +240,8 @@ def step_line(step: StepRecord) -> str:
     cost = f"  cost {step.cost:,.15g}" if step.cost else ""
     attempt = f"  attempt {step.attempt}" if step.attempt else ""
     status = "" if step.status == "succeeded" else f"  {one_line(step.status)}"
-    return f"{one_line(step.key)}{number}  {took}{attempt}{cost}{status}"
+    files = f"  {pluralize(step.changed_files, 'file')} changed" if step.changed_files else ""
+    return f"{one_line(step.key)}{number}  {took}{attempt}{cost}{files}{status}"
 
 
 def step_lines(step: StepRecord) -> Iterator[str]:

@@ -60,6 +60,11 @@ class Checkpoints:
         self._state_digest = "" if state is None else digest(state)
 
     @property
+    def read_state_digest(self) -> str:
+        """A hash of the checkpoint's state, or "" if the handler has not read one."""
+        return self._state_digest if self.state_was_read else ""
+
+    @property
     def skipped_entries(self) -> int:
         """The number of leading journal entries that the handler is allowed to skip."""
         is_skipping = self.state_was_read or self.saved.pending_result
@@ -81,7 +86,7 @@ class Checkpoints:
             since = inside.effect_id
         else:
             published = self._published
-            since = self._state_digest if self.state_was_read else ""
+            since = self.read_state_digest
         published[topic, since] = digest(published.get((topic, since), since), content)
         return published[topic, since]
 

@@ -23,7 +23,13 @@ from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.errors.cancellation import RunCancellation
 from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
-from coordq.work.handlers.replay.identity import current_section, framework_call, running_task
+from coordq.work.handlers.replay.files.written_files import WrittenFiles
+from coordq.work.handlers.replay.identity import (
+    current_section,
+    current_workspace,
+    framework_call,
+    running_task,
+)
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder
@@ -42,6 +48,7 @@ from coordq.work.tasks.journal.parsed import ParsedJournal
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
+    from coordq.work.handlers.replay.files.workspace import Workspace
     from coordq.work.handlers.replay.order.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
@@ -60,6 +67,7 @@ class DurableRun:
         main_thread: The thread of a sync handler, if it is known.
         branches: The other asyncio tasks that have used the handler's context.
         context_type: The context's class, passed in to avoid a circular import.
+        checks_files: Whether a replay is held if it lacks files that its steps have written.
     """
 
     def __init__(
@@ -72,6 +80,7 @@ class DurableRun:
         main_thread: threading.Thread | None,
         branches: WeakSet[asyncio.Task[Any]],
         context_type: type,
+        checks_files: bool = False,
     ) -> None:
         self.claim = claim
         self.backend = backend
@@ -132,6 +141,9 @@ class DurableRun:
         self.spawns = Spawns(self)
         self.waits = Waits(self)
         self.in_memory = InMemoryWaits(self)
+        self.written_files = WrittenFiles(self, backend.start_folder if checks_files else "")
+        self.workspace: Workspace | None = None
+        """The workspace of the `ctx.workspace` block that the handler has entered, if any."""
         self.agent_keys: dict[str, Any] | None = None
         """The `StepKeys` of `integrations/any_agent`, by the ID of their step or section."""
         self.kept_alive: list[object] = []
@@ -144,6 +156,14 @@ class DurableRun:
         section: Section | None = current_section.get()
         is_innermost = section is not None and section.run is self and section.step is step
         return section if is_innermost else step
+
+    @property
+    def workspace_of_caller(self) -> Workspace | None:
+        """The workspace that the caller uses. It is closed if the caller has outlived its block."""
+        inherited: Workspace | None = current_workspace.get()
+        if inherited is not None and inherited.run is self:
+            return inherited
+        return self.workspace if self.workspace and self.workspace.is_open else None
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""
@@ -195,6 +215,7 @@ class DurableRun:
 
     def note_call(self, call: DurableCall) -> None:
         """Records that the handler has reached a call, whether it is replayed or new."""
+        self.written_files.check()
         self.clean_up.note_call(call)
         self.inner_clean_ups.note_call(call)
         if self._is_held and self.order.first_unread() is None:
@@ -210,6 +231,7 @@ class DurableRun:
             await self.order.catch_up(call)
         if self.scope.is_closed:
             return
+        await self.written_files.forget_removed()
         while self._unconfirmed_patches:
             # An earlier run got True from `ctx.patched`, but this run has not made that call,
             # perhaps because the deploy was rolled back. This run is therefore taking the old path.
@@ -372,6 +394,8 @@ class DurableRun:
         drop_tracebacks(self._fatal_error, self._mistake)
         self.claim = without_data(self.claim)
         self.journal.outcomes.clear()
+        self.journal.change_sets.clear()
+        self.journal.changes_beside.clear()
         self.checkpoints = Checkpoints(None)
         self.next_arguments = None
         self.requested_arguments = None

@@ -44,6 +44,7 @@ from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.journal.model import CANCELLED, FAILED, HANDLED, REFUSED, STEP, Entry
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.replay.files.workspace import Workspace
     from coordq.work.handlers.replay.run import DurableRun
 
 CANCEL_MARGIN_S: Final = 1.0
@@ -73,6 +74,9 @@ class DurableCall:
     Create it at the moment of the call, because it captures the calling asyncio task or thread and
     the exception being handled.
     """
+
+    workspace: Workspace | None = None
+    """The workspace whose changes are stored with the outcome. Only a step can have one."""
 
     def __init__(self, kind: str, call_id: str, scope: Scope) -> None:
         self.kind = kind
@@ -411,6 +415,8 @@ class Scope:
         if call.turn is not None:
             self.order.release(call.turn)
             call.turn = None
+        if call.workspace is not None:
+            call.workspace.release(call)
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Waits until `condition`, which checks `open_calls` or `running`, returns True."""

@@ -65,6 +65,7 @@ class Section:
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Assigns the calls inside the block to this section."""
+        self.run.written_files.watch()
         token = current_section.set(self)
         if self.step is None:
             self.run.sections.running.add(self)

@@ -133,7 +133,7 @@ class RunWriter:
             await self._send_entries()
 
     async def _send_entries(self) -> None:
-        page = next(chunks(self._unsent, size_of=lambda entry: len(entry.body)))
+        page = next(chunks(self._unsent, size_of=lambda entry: entry.size))
         # Send the buffered output first, so that no step's result is stored without its output.
         # More steps may end during this await, and their output may still be unsent. That is why
         # `page` was chosen before the await.

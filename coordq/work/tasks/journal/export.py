@@ -66,9 +66,12 @@ async def _get_checkpoint(engine: AsyncEngine, task_id: str) -> dict[str, bytes]
 async def _with_whole_body(engine: AsyncEngine, entry: Entry) -> Entry:
     """Returns a copy of the entry with its separately stored values loaded into the body.
 
-    Two kinds of values are stored separately: a body that is in the blob store, and the large
-    results of tasks that the handler waited for.
+    Two kinds of values are stored separately: a body or a change set that is in the blob store, and
+    the large results of tasks that the handler waited for.
     """
+    if entry.changes:
+        data = await blobs.load(engine, entry.changes["data"].encode())
+        entry = replace(entry, changes=entry.changes | {"data": data.decode()})
     if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
         return replace(entry, body=await blobs.load(engine, entry.body))
     tasks = read_json(entry.body)["tasks"]

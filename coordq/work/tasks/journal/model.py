@@ -5,8 +5,9 @@ A "call" is a step, spawn or wait made by a handler. Most entries record the out
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypedDict
 
 from pydantic_core import from_json, to_json
 
@@ -53,6 +54,20 @@ _WAIT_NOUNS: Final = {
 }
 
 
+class ChangeSet(TypedDict):
+    """What has changed in a workspace between two scans. See `replay/files/workspace.py`."""
+
+    id: str
+    after: list[str]
+    """The IDs of the change sets that have to be applied first."""
+    beside: list[str]
+    """The IDs of the steps and sections whose work may be among the changes."""
+    files: int
+    """How many files and links have been written or deleted."""
+    data: str
+    """The encoded changes, or a reference to the blob store."""
+
+
 @dataclass(slots=True)
 class Entry:
     """One entry of a journal. All fields but `body` and `number` are stored in its header."""
@@ -93,6 +108,14 @@ class Entry:
     """
     ended_ms: int = 0
     """When the call ended, in milliseconds since 1970 by Redis's clock."""
+    workspace: Sequence[str] = ()
+    """The IDs of the latest change sets of the task's workspace when the step ended."""
+    changes: ChangeSet | None = None
+    """The changes to the workspace that this outcome is the first to contain."""
+    written_files: Sequence[str] = ()
+    """Files that the step has written outside a workspace, relative to the worker's folder."""
+    removed_files: Sequence[str] = ()
+    """Paths from the `written_files` of earlier entries that the task has since removed."""
     body: bytes = b"null"
     """The entry's data, such as a result or an error, as one line of JSON."""
     number: int = 0
@@ -102,6 +125,11 @@ class Entry:
     def call(self) -> str:
         """The kind and ID, such as `step draft#1`, which identify the call within its task."""
         return f"{self.kind} {self.id}"
+
+    @property
+    def size(self) -> int:
+        """The approximate number of bytes that the stored entry has."""
+        return len(self.body) + (len(self.changes["data"]) if self.changes else 0)
 
     @property
     def is_rejection(self) -> bool:
@@ -259,3 +287,5 @@ class StepRecord(JSONFields):
     """One of succeeded, retrying, failed, cancelled (by the handler) or refused (by a budget)."""
     errors: tuple[dict[str, Any], ...] = ()
     """The `attempt`, `type`, `message` and `traceback` of each failed attempt, oldest first."""
+    changed_files: int = 0
+    """How many written or deleted files of the task's workspace were stored with the step."""

@@ -7,7 +7,7 @@ apply. `ParsedJournal` processes all entries in order. README.md describes each 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ from coordq.work.tasks.journal.model import (
     STOPPED,
     SUCCEEDED,
     WAIT,
+    ChangeSet,
     Entry,
     StepRecord,
 )
@@ -134,6 +135,18 @@ class ParsedJournal:
         """
         self.resumes: list[Entry] = []
         """The `pass-over` entries, one for each time an operator resumed the task."""
+        self.change_sets: dict[str, tuple[int, ChangeSet]] = {}
+        """Maps the ID of each change set of the task's workspace to its entry's number and itself.
+
+        The change sets of discarded steps are included, because later ones may build on them.
+        """
+        self.changes_beside: dict[str, list[Entry]] = {}
+        """For the ID of a step or section, the entries whose changes may include its work."""
+        self.excused_files: dict[str, int] = {}
+        """Maps each path that a replay may lack to the number of the entry that says so.
+
+        The task has removed the file, or an operator has resumed the task without it.
+        """
         self._rewinds_at_start: dict[str, int] = {}
         """The number of rewinds that had happened when a call first began, keyed by call.
 
@@ -165,6 +178,7 @@ class ParsedJournal:
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
         self._note_what_is_optional(entry)
+        self._add_changes(entry)
         if entry.after in self.outcomes:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
@@ -189,6 +203,12 @@ class ParsedJournal:
             # copy, so that the order of outcomes does not change.
             if earlier is None or earlier.status != entry.status:
                 self.outcomes[call] = entry
+
+    def _add_changes(self, entry: Entry) -> None:
+        if changes := entry.changes:
+            self.change_sets.setdefault(changes["id"], (entry.number, changes))
+            for call_id in changes["beside"]:
+                self.changes_beside.setdefault(call_id, []).append(entry)
 
     def _note_what_is_optional(self, entry: Entry) -> None:
         # Let a replay skip calls that the handler made while cleaning up after an error or a
@@ -256,6 +276,7 @@ class ParsedJournal:
             self.inner_clean_ups[entry.id] = entry
 
     def _apply_handled(self, entry: Entry) -> None:
+        self.excused_files |= dict.fromkeys(entry.removed_files, entry.number)
         for call, status in read_json(entry.body).items():
             self.handled.add(call)
             if status != FAILED and call in self._tentative:
@@ -273,6 +294,7 @@ class ParsedJournal:
         `body` comes from the journal entry that is written when an operator resumes a held task.
         """
         self.passed_over.update(body.get("calls", ()))
+        self.excused_files |= dict.fromkeys(body.get("files", ()), self.length)
         if "from" in body:
             later = [call for call in self.calls() if call.number >= body["from"]]
             self.passed_over.update(call.call for call in later)
@@ -368,6 +390,31 @@ class ParsedJournal:
         by_call = attempts | self.reopened | self.outcomes
         return sorted(by_call.values(), key=lambda entry: entry.number)
 
+    def change_sets_for(self, ids: Iterable[str], applied: Container[str] = ()) -> list[ChangeSet]:
+        """Returns change sets with all their predecessors, in the order in which to apply them.
+
+        Those in `applied` are left out. Raises KeyError if the journal lacks one.
+        """
+        found: dict[int, ChangeSet] = {}
+        wanted = list(ids)
+        while wanted:
+            if (change_set_id := wanted.pop()) in applied:
+                continue
+            number, change_set = self.change_sets[change_set_id]
+            if number not in found:
+                found[number] = change_set
+                wanted += change_set["after"]
+        return [found[number] for number in sorted(found)]
+
+    def written_files(self) -> list[str]:
+        """Returns the files that finished steps have written outside a workspace, and have kept."""
+        return [
+            path
+            for entry in self.outcomes.values()
+            for path in entry.written_files
+            if entry.number > self.excused_files.get(path, 0)
+        ]
+
     def patches_without_calls(self) -> set[str]:
         """Returns the patches that the task has entered, but in which it has made no calls yet.
 
@@ -406,4 +453,5 @@ class ParsedJournal:
             ended_ms=last.ended_ms,
             status=last.status,
             errors=tuple(errors),
+            changed_files=int(last.changes["files"]) if last.changes else 0,
         )

@@ -19,6 +19,7 @@ from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.spec import TaskSpec, read_spec, write_spec
 from coordq.work.tasks.values.secret_arguments import names_in_headers, own_headers
+from coordq.work.tasks.workspaces.model import mask_changes
 
 FORMAT: Final = 1
 """The file format version. Users keep their files, so every version must remain readable."""
@@ -118,7 +119,12 @@ class SavedJournal:
         secrets = secret_texts(self._args, names) + secret_texts(headers)
 
         def mask_entry(entry: Entry) -> Entry:
-            texts = {name: getattr(entry, name) for name in ("id", "parent", "after", "replaces")}
+            names = "id", "parent", "after", "replaces", "written_files", "removed_files"
+            texts = {name: getattr(entry, name) for name in names}
+            if entry.changes and secrets:
+                data = mask_changes(entry.changes["data"], secrets)
+                beside = mask_texts(entry.changes["beside"], secrets)
+                entry = replace(entry, changes=entry.changes | {"data": data, "beside": beside})
             user_keys = entry.kind == HANDLED or (entry.kind == STEP and entry.status == SUCCEEDED)
             body = mask_texts(read_json(entry.body), secrets, user_keys=user_keys)
             return replace(entry, body=dump_value(body), **mask_texts(texts, secrets))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import click
+
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.param_types import DURATION, ID
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.work.check_replay import journal_command
 from coordq.interfaces.cli.work.claims import beat_command, claim_command, finish_command
@@ -30,6 +32,20 @@ task_command = CLIGroup(
         finish_command,
     ],
 )
+
+
+@task_command.command("files", epilog="Example: coordq task files ID ./result")
+@click.argument("task_id", type=ID, metavar="ID")
+@click.argument("folder", metavar="DIR")
+def files_command(cli: GlobalOptions, *, task_id: str, folder: str) -> None:
+    """Write the stored files of a task's workspace to a new folder.
+
+    The folder lacks what is not stored: excluded files, and files from before the first step that
+    no step has changed.
+    """
+    paths = cli.client.tasks.save_files(task_id, folder)
+    written = f"wrote {pluralize(len(paths), 'file')} to {folder}"
+    cli.print({"folder": folder, "files": paths}, written)
 
 
 @task_command.command("purge-results", epilog="Example: coordq task purge-results --older-than 1h")

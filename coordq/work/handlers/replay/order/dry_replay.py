@@ -51,6 +51,8 @@ class DryReplay(DryRun):
         """
         self.new_proposal = ""
         """An approval that would be requested again because its proposal has changed."""
+        self.other_workspace = ""
+        """How the workspace's path differs here, which may be the cause of a mismatch."""
 
     def note_refusal(self, operation: str) -> None:
         """Records that the dry replay rejected an operation that a worker would have allowed."""
@@ -62,6 +64,7 @@ class DryReplay(DryRun):
         This also works after the run has ended, because a slow thread of the handler may still
         reach a call that does not match.
         """
+        self.obstacle = self.obstacle or self.other_workspace
         if not self.mismatch:
             self.mismatch = problem
             self.misses_open_wait = is_of_open_wait

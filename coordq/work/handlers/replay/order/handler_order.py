@@ -377,9 +377,27 @@ class HandlerOrder(OutcomeOrder):
             "still gets each stored result and answer that it asks for.",
             code="journal-mismatch",
         )
+        return self._hold(error, problem, pass_over, may_pass=may_pass)
+
+    def hold_for_files(self, paths: list[str], problem: str, advice: str) -> JournalMismatch:
+        """Ends the run because the files of its finished steps cannot be had on this worker.
+
+        Returns the exception to raise. `coordq resume` adds `paths` to the journal's
+        `excused_files`.
+        """
+        run = self._run
+        if run.dry_replay is not None:
+            run.dry_replay.note_mismatch(problem)
+        resume = f"To let the task continue anyway, run `coordq resume {run.claim.id}`"
+        error = Refused(f"{problem}. {advice}. {resume}.", code="files-missing")
+        return self._hold(error, problem, {"files": paths}, may_pass=False)
+
+    def _hold(
+        self, error: Refused, problem: str, pass_over: dict[str, object], *, may_pass: bool
+    ) -> JournalMismatch:
         facts: dict[str, object] = {"problem": problem, "pass_over": pass_over}
         mismatch = JournalMismatch(error, facts, may_pass=may_pass)
-        run.scope.close_for(mismatch)
+        self._run.scope.close_for(mismatch)
         # Unblock the calls that are waiting for earlier outcomes to be replayed, so that they raise
         # the mismatch.
         self._expected.clear()

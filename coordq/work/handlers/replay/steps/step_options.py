@@ -24,6 +24,8 @@ class StepOptions(NamedTuple):
     """False if the step blocks steps that hold concurrency permits, and so cannot wait for one."""
     is_record: bool = False
     """Whether the step only stores a record of a section. A used-up budget does not stop it."""
+    changes_files: bool = True
+    """False for a step that writes no files, such as a model call. It does not scan a workspace."""
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds to wait before retrying, or None if the step must not be retried."""

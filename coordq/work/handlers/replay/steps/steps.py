@@ -102,6 +102,7 @@ class StepCall(DurableCall):
         self.key = key
         self.function = function
         self.options = options
+        self.workspace = parent.workspace if parent else run.workspace_of_caller
         self.parent = parent
         """The enclosing step, or None for a top-level step."""
         self._effect_prefix = f"{outer.effect_path}/" if outer else ""
@@ -377,6 +378,8 @@ class Steps:
             if outcome is None:
                 await self._start(step)
                 return None
+            if step.workspace is not None:
+                await step.workspace.restore(outcome)
             if step.options.limits:
                 self._step_limits().note_replay(step)
             is_in_thread = isinstance(step.caller, threading.Thread)
@@ -427,6 +430,9 @@ class Steps:
         if run.output.earlier_emitters:
             await run.output.restart(step.id)
         step.task = asyncio.current_task()
+        run.written_files.watch()
+        if step.workspace is not None and not step.scope.is_closed:
+            await step.workspace.begin(step.id, changes_files=step.options.changes_files)
         if step.scope.is_closed:
             raise await step.scope.unwind()
         if step.options.limits:
@@ -551,6 +557,8 @@ class Steps:
         if step.is_over_budget and step.cost:
             self._run.clean_up.has_overspent = True
         try:
+            if isinstance(result, bytes | Exception):
+                await self._run.written_files.forget_removed()
             outcome = await self._decide(step, result)
             if isinstance(outcome, StepRetry | JournalMismatch):
                 step.is_abandoned = True
@@ -568,6 +576,9 @@ class Steps:
     async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
         """Waits in memory for a step's next attempt. Returns False if the run has to end."""
         is_simple = not step.has_inner_calls and not step.cleans_up()
+        # Only a replay undoes what the failed attempt has written into a workspace.
+        if is_simple and step.workspace is not None:
+            is_simple = not await step.workspace.has_changes(step)
         is_repeatable = step.framework is not None and step.framework.can_be_repeated
         if is_simple and is_repeatable and step.waits_in_worker(retry.delay_s):
             await self._wait_in_worker(step, retry)
@@ -647,7 +658,7 @@ class Steps:
             return await self._fail(step, error)
         entry = step.entry(SUCCEEDED, body)
         entry.untyped = is_untyped(step, result)
-        await step.scope.store(step, entry)
+        await self._store(step, entry)
         return entry
 
     async def _fail(self, step: StepCall, error: Exception) -> Entry | StepRetry:
@@ -677,8 +688,14 @@ class Steps:
         await run.output.withdraw(step.id)
         body = dump_exception(error, step=step.id, attempt=step.attempt)
         entry = step.entry(FAILED, body)
-        await step.scope.store(step, entry)
+        await self._store(step, entry)
         return entry
+
+    async def _store(self, step: StepCall, outcome: Entry) -> None:
+        if step.workspace is not None:
+            await step.workspace.add_changes(step, outcome)
+        self._run.written_files.add_to(outcome)
+        await step.scope.store(step, outcome)
 
     def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
         max_attempts = step.options.max_attempts

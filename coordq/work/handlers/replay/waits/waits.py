@@ -186,7 +186,10 @@ class Waits:
             self._asked_again[call] = rejection
         try:
             entry = await scope.replay(call, self._with_results if call.task_ids else None)
-            entry = entry or await self._start(call)
+            if entry is None:
+                entry = await self._start(call)
+            elif workspace := self._run.workspace_of_caller:
+                await workspace.restore_wait(call)
         except BaseException as error:
             scope.close(call, error)
             raise
@@ -207,6 +210,8 @@ class Waits:
 
     async def _start(self, call: WaitCall) -> Entry:
         await call.scope.start(call)
+        if workspace := self._run.workspace_of_caller:
+            await workspace.before_wait(call)
         if earlier := self._run.order.replaced.get(call.name):
             self._replace_approval(call, earlier)
         while call.stored is None:

@@ -65,9 +65,12 @@ def _get_checkpoint(engine: Engine, task_id: str) -> dict[str, bytes]:
 def _with_whole_body(engine: Engine, entry: Entry) -> Entry:
     """Returns a copy of the entry with its separately stored values loaded into the body.
 
-    Two kinds of values are stored separately: a body that is in the blob store, and the large
-    results of tasks that the handler waited for.
+    Two kinds of values are stored separately: a body or a change set that is in the blob store, and
+    the large results of tasks that the handler waited for.
     """
+    if entry.changes:
+        data = blobs.load(engine, entry.changes["data"].encode())
+        entry = replace(entry, changes=entry.changes | {"data": data.decode()})
     if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
         return replace(entry, body=blobs.load(engine, entry.body))
     tasks = read_json(entry.body)["tasks"]

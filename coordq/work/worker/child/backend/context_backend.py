@@ -66,6 +66,7 @@ from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.child.backend.spending import SpendingRecorder
+from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.stop_reasons import LOST, SUSPENDED, WRITES_LOST
 
 if TYPE_CHECKING:
@@ -115,6 +116,7 @@ class ContextBackend:
         self._hooks = executor.spawn_hooks
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
+        self.start_folder = working_directory.at_start()
         self.spending = SpendingRecorder(lambda: self._engine, executor.is_running)
 
     @cached_property

@@ -37,6 +37,7 @@ from coordq.work.worker.child.containment.event_loop import run_until_done
 from coordq.work.worker.child.containment.isolated_process import LENGTH, frame
 from coordq.work.worker.child.containment.process_exit import exit_now, flush_output
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
+from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.startup.loader import load
 
@@ -282,6 +283,7 @@ def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
         pipe.send("unloadable", str(error))
         return
     default_client.export_worker_address()
+    working_directory.at_import = job["import_cwd"]
     _change_directory(job["cwd"])
     if handler.is_async:
         _run_and_report(job, pipe, handler, ThreadPool(THREADS))

@@ -37,6 +37,12 @@ class WorkingDirectory:
     """The directory after startup, in which tasks run."""
     _next_check = 0.0
 
+    def at_start(self) -> str:
+        """Returns the directory in which the worker was started, or "" if it has been removed."""
+        with contextlib.suppress(OSError):
+            return self.at_import or os.getcwd()  # noqa: PTH109 - a string is needed
+        return ""
+
     def check(self, *, is_idle: bool) -> None:
         """Warns if the directory has changed, and changes back if no handler is running."""
         now = clock.monotonic()

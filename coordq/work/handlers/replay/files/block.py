@@ -1,0 +1,123 @@
+"""The context manager that `ctx.workspace` returns.
+
+The block begins and ends with a step of its own. The first step stores the folder's path, and the
+last step stores what has changed since the handler's last step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coordq.errors import InvalidInput, InvalidOption
+from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.files.workspace import KEY, Workspace
+from coordq.work.handlers.replay.files.written_files import install_audit_hook
+from coordq.work.handlers.replay.identity import current_workspace
+from coordq.work.tasks.workspaces.private_folder import workspace_path
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context import Context
+
+# ruff: noqa: SLF001 - this module is a part of `Context`
+
+
+class WorkspaceBlock:
+    """A `with` or `async with` block that yields the path of the task's workspace."""
+
+    def __init__(self, ctx: Context[Any], exclude: Sequence[str]) -> None:
+        self._ctx = ctx
+        self._exclude = list(exclude)
+        if isinstance(exclude, str) or not all(isinstance(one, str) for one in self._exclude):
+            message = f'exclude={exclude!r:.80}: give a list of patterns, such as ["node_modules"].'
+            raise mark_final(InvalidOption(message, option="exclude"))
+        self._workspace: Workspace
+
+    def __enter__(self) -> Path:
+        workspace = self._prepare(is_async=False)
+        run_blocking = workspace.run.backend.run_blocking
+        try:
+            stored_path = self._record(KEY, str(workspace.path))
+            run_blocking(self._open(stored_path))
+        except BaseException:
+            run_blocking(workspace.close())
+            raise
+        current_workspace.set(workspace)
+        return workspace.path
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        workspace = self._workspace
+        run_blocking = workspace.run.backend.run_blocking
+        try:
+            if error_type is None:
+                run_blocking(workspace.wait_for_steps(workspace.run.scope.open_calls))
+                self._record(f"{KEY} end")
+        finally:
+            current_workspace.set(None)
+            run_blocking(workspace.close())
+
+    async def __aenter__(self) -> Path:
+        workspace = self._prepare(is_async=True)
+        try:
+            stored_path = await self._record(KEY, str(workspace.path))
+            await self._open(stored_path)
+        except BaseException:
+            await workspace.close()
+            raise
+        current_workspace.set(workspace)
+        return workspace.path
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        workspace = self._workspace
+        try:
+            if error_type is None:
+                await workspace.wait_for_steps(workspace.run.scope.open_calls)
+                await self._record(f"{KEY} end")
+        finally:
+            current_workspace.set(None)
+            await workspace.close()
+
+    def _prepare(self, *, is_async: bool) -> Workspace:
+        """Checks that the block may begin here, and reserves the task's only workspace."""
+        ctx = self._ctx
+        is_awaited = ctx._is_awaited()
+        run = ctx._durable_run("workspace")
+        ctx._refuse_inside_step("workspace")
+        problem = ""
+        if is_async and not is_awaited:
+            problem = "A task that is defined with `def` has to write `with ctx.workspace()`."
+        elif is_awaited and not is_async:
+            problem = "An async task has to write `async with ctx.workspace()`."
+        elif run.enclosing is not None:
+            problem = "A node cannot open a workspace. Run the whole graph inside ctx.workspace."
+        elif run.workspace is not None:
+            problem = "A task has one workspace at a time. Use a subfolder, or spawn a child task."
+        if problem:
+            raise ctx._fail(mark_final(InvalidInput(problem)))
+        install_audit_hook()
+        may_chdir = ctx._handler is None or ctx._handler.declares_isolation
+        self._workspace = Workspace(run, workspace_path(ctx.task_id), ctx.log, may_chdir=may_chdir)
+        run.workspace = self._workspace
+        return self._workspace
+
+    def _record(self, key: str, value: str | None = None) -> Any:
+        """Stores a value as a step. A replay gets the earlier value instead."""
+        # A handler that continues from a checkpoint may have skipped earlier blocks.
+        key = f"{key} {self._workspace.run.checkpoints.read_state_digest}".strip()
+        options = self._ctx.step._options._replace(max_attempts=1, is_record=True)
+        return self._ctx._run_step(options, key, lambda: value, (), {})
+
+    async def _open(self, stored_path: str) -> None:
+        workspace = self._workspace
+        run = workspace.run
+        path = str(workspace.path)
+        if path != stored_path and path not in run.journal.excused_files:
+            problem = f"The task's workspace was at {stored_path}, but here it would be at {path}"
+            if run.dry_replay is None:
+                advice = "Give all workers the same COORDQ_WORKSPACE_DIR or temporary folder"
+                raise run.order.hold_for_files([path], problem, advice)
+            run.dry_replay.other_workspace = (
+                f"{problem}. Set COORDQ_WORKSPACE_DIR as on the workers"
+            )
+        await workspace.open(self._exclude)
