@@ -7,6 +7,7 @@ It needs the package `openai`.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -69,7 +70,7 @@ def measure(ctx: SyncContext, model_url: str) -> dict[str, float]:
         with ctx.workspace(exclude=["node_modules", "*.pyc"]) as folder:
             path = create_files(folder)
             took["model"] = time_each(ask, ROUNDS)
-            calls = {
+            calls: dict[str, Callable[[], object]] = {
                 "walk": partial(walk, folder),
                 "read": partial(read_file, path),
                 "write": partial(write_file, path),

@@ -137,6 +137,25 @@ def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
     assert [step.key for step in client.tasks.steps(handle.id)] == ["fetch"]
 
 
+def test_a_step_shows_how_many_files_it_has_changed(client: Client, tab: Tab) -> None:
+    """The page has neither their names nor their contents."""
+    agent = coordq.Agent("a")
+
+    @agent.task
+    def job(ctx: coordq.Context[Client]) -> None:
+        with ctx.workspace() as folder:
+            ctx.step("write", lambda: [(folder / f"{n}.txt").write_text("private") for n in "ab"])
+
+    handle = job.enqueue(client)
+    run_burst(client, agent)
+    tab.open(f"/tasks/show?id={handle.id}")
+
+    expect(tab.rows("Steps and spawned tasks").filter(has_text="write")).to_contain_text(
+        "changed 2 files"
+    )
+    assert not re.search(r"private|a\.txt", tab.page.content())
+
+
 @pytest.mark.long
 def test_a_held_task_is_found_from_the_overview_and_resumed(client: Client, tab: Tab) -> None:
     """The question names the rejection, and the page later says who has passed over it."""

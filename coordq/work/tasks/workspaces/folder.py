@@ -71,6 +71,9 @@ class Folder:
         if stamps == self._stamps:
             return {}
         changed = {path: stamp for path, stamp in stamps.items() if self._stamps.get(path) != stamp}
+        # SQLite writes the index of its log through a memory map, which may change no stamp.
+        indexes = {path.removesuffix("wal") + "shm" for path in changed if path.endswith("-wal")}
+        changed |= {path: stamps[path] for path in indexes & stamps.keys()}
         self._wait_for_clock(changed)
         return changed | dict.fromkeys(self._stamps.keys() - stamps.keys(), _DELETED)
 

@@ -28,8 +28,9 @@ class WorkspaceBlock:
 
     def __init__(self, ctx: Context[Any], exclude: Sequence[str]) -> None:
         self._ctx = ctx
-        self._exclude = list(exclude)
-        if isinstance(exclude, str) or not all(isinstance(one, str) for one in self._exclude):
+        self._exclude = exclude
+        is_list = isinstance(exclude, list | tuple | set | frozenset)
+        if not is_list or not all(isinstance(pattern, str) for pattern in exclude):
             message = f'exclude={exclude!r:.80}: give a list of patterns, such as ["node_modules"].'
             raise mark_final(InvalidOption(message, option="exclude"))
         self._workspace: Workspace

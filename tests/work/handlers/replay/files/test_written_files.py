@@ -1,0 +1,213 @@
+"""A replay that lacks the files of its finished steps is held."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from coordq import Context, SyncContext, Task
+from coordq.testing import check_replay
+from tests.work.handlers.replay.files.support import Tasks, error_of, sh
+
+pytestmark = pytest.mark.integration
+
+
+def write(*names: str) -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text("text")
+
+
+def move_to_new_disk() -> None:
+    """Makes the next worker start in an empty folder."""
+    os.chdir(tempfile.mkdtemp(dir=Path.cwd().parent))
+
+
+def replay_on_new_disk(tasks: Tasks, step: Callable[[], object], **options: object) -> Task:
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("write", step)
+        ctx.wait_approval("continue")
+
+    task = tasks.start(handler, **options)
+    move_to_new_disk()
+    return tasks.approve(task)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("cure", ["the old disk", "resume", "check_files"])
+def test_a_replay_without_the_files_of_its_steps_is_held(tasks: Tasks, cure: str) -> None:
+    reached = []
+
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("write", write, "project/index.html")
+        reached.append("the approval")
+        ctx.wait_approval("continue")
+
+    old_disk = Path.cwd()
+    task = tasks.start(handler)
+    move_to_new_disk()
+    task = tasks.approve(task)
+
+    assert task.held
+    assert reached == ["the approval"]
+    explanation = str(tasks.client.tasks.why(task.id))
+    for part in ("'project/index.html'", "ctx.workspace", "shared disk", "check_files", "resume"):
+        assert part in explanation
+    assert "does not match its journal" not in explanation
+    check_replay(tasks.client.tasks.journal(task.id), tasks.agent)
+
+    if cure == "resume":
+        tasks.client.tasks.resume(task.id)
+    elif cure == "check_files":
+        tasks.declare(handler, check_files=False)
+    else:
+        os.chdir(old_disk)
+    task = tasks.run(task.id)
+    assert (task.state, task.attempt) == ("succeeded", 1)
+
+
+def write_in_thread() -> None:
+    with ThreadPoolExecutor() as pool:
+        pool.submit(write, "report").result()
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda: write(str(Path.cwd() / "report")),
+        lambda: os.close(os.open(b"report", os.O_CREAT | os.O_RDWR)),
+        lambda: shutil.copy(__file__, "report"),
+        write_in_thread,
+    ],
+    ids=["absolute", "os.open", "copy", "thread"],
+)
+def test_each_way_to_write_in_python_is_noted(tasks: Tasks, step: Callable[[], object]) -> None:
+    assert "have written 'report', which" in error_of(replay_on_new_disk(tasks, step))
+
+
+def test_files_that_do_not_count_hold_nothing(tasks: Tasks) -> None:
+    def step() -> None:
+        write(
+            "run.log", "run.log.1", "logs/today", ".cache/a", "sub/.env", "__pycache__/a", "a.pyc"
+        )
+        write("../outside", "removed", "renamed", os.fsdecode(b"caf\xe9"))
+        Path("removed").unlink()
+        Path("renamed").rename("new name")
+        sh(Path(), "echo text > 'of a subprocess'")
+        Path("of a subprocess").read_text()
+
+    assert replay_on_new_disk(tasks, step).state == "succeeded"
+
+
+def test_the_temporary_folder_below_the_workers_folder_does_not_count(
+    tasks: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(Path.cwd() / "tmp"))
+
+    task = replay_on_new_disk(tasks, lambda: write("tmp/scratch", "report"))
+
+    assert "have written 'report', which" in error_of(task)
+
+
+def test_the_files_of_the_handler_and_of_a_workspace_do_not_count(tasks: Tasks) -> None:
+    async def handler(ctx: Context) -> None:
+        async def outer() -> None:
+            await ctx.step("inner", write, str(folder / "same name"))
+            if ctx.attempt == 1:
+                raise ConnectionError  # The retry restores the file while this step runs.
+
+        write("same name")
+        async with ctx.workspace() as folder:
+            await ctx.step("outer", outer)
+            await ctx.wait_approval("continue")
+
+    os.chdir(tasks.disk)
+    task = tasks.start(handler)
+    move_to_new_disk()
+
+    assert tasks.approve(task).state == "succeeded"
+
+
+def test_at_most_twenty_files_are_noted(tasks: Tasks) -> None:
+    task = replay_on_new_disk(tasks, lambda: write(*(f"file{number}" for number in range(50))))
+
+    assert task.error is not None
+    assert task.error["pass_over"] == {"files": [f"file{number}" for number in range(20)]}
+
+
+@pytest.mark.parametrize("where", ["step", "handler", "failed attempt", "failed run"])
+def test_a_file_that_the_task_removes_later_no_longer_counts(tasks: Tasks, where: str) -> None:
+    def remove() -> None:
+        if Path("scratch").exists():
+            sh(Path(), "rm scratch")
+            if where.startswith("failed"):
+                raise ConnectionError
+
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("write", write, "scratch")
+        if where in {"step", "failed attempt"}:
+            ctx.step("remove", remove)
+        else:
+            remove()
+        ctx.wait_approval("continue")
+
+    tasks.finish(handler)
+
+
+def test_a_file_counts_again_if_a_later_step_writes_it(tasks: Tasks) -> None:
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("write", write, "report")
+        ctx.step("remove", os.remove, "report")
+        ctx.step("write", write, "report")
+        ctx.wait_approval("continue")
+
+    task = tasks.start(handler)
+    move_to_new_disk()
+
+    assert tasks.approve(task).held
+
+
+def test_the_files_of_steps_that_a_retry_drops_no_longer_count(tasks: Tasks) -> None:
+    task = replay_on_new_disk(tasks, lambda: write("report"))
+
+    tasks.client.tasks.retry(task.id, from_step="write")
+
+    assert tasks.run(task.id).state == "suspended"
+    assert Path("report").exists()
+
+
+def test_a_cancelled_task_cleans_up_without_its_files(tasks: Tasks) -> None:
+    released: list[str] = []
+
+    def handler(ctx: SyncContext) -> None:
+        try:
+            ctx.step("write", write, "report")
+            ctx.wait_approval("continue")
+        finally:
+            ctx.step("release", released.append, "the sandbox")
+
+    task = tasks.start(handler)
+    move_to_new_disk()
+    tasks.client.tasks.cancel(task.id)
+
+    assert tasks.run(task.id).state == "cancelled"
+    assert released == ["the sandbox"]
+
+
+def test_a_handler_that_catches_everything_is_still_held(tasks: Tasks) -> None:
+    async def handler(ctx: Context) -> None:
+        with contextlib.suppress(BaseException):
+            await ctx.step("write", write, "report")
+            await ctx.wait_approval("continue")
+
+    task = tasks.start(handler)
+    move_to_new_disk()
+
+    assert tasks.approve(task).held
