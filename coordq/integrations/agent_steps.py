@@ -261,12 +261,6 @@ def _is_file(value: object) -> bool:
     return isinstance(value, bytes)
 
 
-def without_files(step: StepCaller[Any]) -> StepCaller[Any]:
-    """Returns a `step` for calls that write no files, so that they need not scan a workspace."""
-    options = step._options._replace(changes_files=False)  # noqa: SLF001 - internal API
-    return StepCaller(step._run_step, options)  # noqa: SLF001 - internal API
-
-
 async def model_step(
     step: StepCaller[Any],
     key: str,
@@ -280,7 +274,7 @@ async def model_step(
     `call` should send its request through `ask_provider`, and report the actual token usage with
     `ModelOptions.spend`.
     """
-    step = without_files(step)
+    step = step._with(changes_files=False)  # noqa: SLF001 - internal API
     if not limits:
         return await step(key, call, *args)
     # A limit rejects a cost that exceeds its whole quota. But the estimate may simply be too high,

@@ -235,7 +235,7 @@ async def _run_tool_step(
             return values.dump(await call())
 
     # Record the start, or a replay that takes another path would overlook an interrupted effect.
-    record_start = agent_steps.without_files(ctx.step.options(cleanup=options.get("cleanup")))
+    record_start = ctx.step._with(cleanup=bool(options.get("cleanup")), changes_files=False)  # noqa: SLF001 - internal API
     await record_start(START + key, _nothing)
     step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
     return values.load(await ctx.step.options(**options)(key, attempt))

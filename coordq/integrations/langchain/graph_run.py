@@ -37,7 +37,6 @@ from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.handlers.replay.sections import PARALLEL
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.journal.model import STEP, Entry, step_name
@@ -277,8 +276,7 @@ async def store_record(
 
     With `with_files`, the step also stores the changes to the task's workspace.
     """
-    options = ctx.step._options._replace(max_attempts=1, is_record=True, changes_files=with_files)  # noqa: SLF001 - internal API
-    step = StepCaller[Any](ctx.step._run_step, options)  # noqa: SLF001 - internal API
+    step = ctx.step._with(max_attempts=1, is_record=True, changes_files=with_files)  # noqa: SLF001 - internal API
     return await step(key, as_async(lambda: record))
 
 

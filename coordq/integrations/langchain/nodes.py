@@ -239,10 +239,10 @@ class NodeRun:
         if workspace is None:
             return await self._execute(stores_record=True)
         try:
-            await on_worker_loop(self.ctx, workspace.begin(self._section.id))
+            await on_worker_loop(self.ctx, workspace.before_step(self._section.id))
             return await self._execute(stores_record=True)
         finally:
-            workspace.end(self._section.id)
+            workspace.note_stopped(self._section.id)
 
     async def _execute(self, *, stores_record: bool) -> list[Any]:
         run = self.outer.run

@@ -139,7 +139,7 @@ def _explain_held(details: TaskDetails) -> str:
     code = f"release {release}" if release else "its worker"
     cause = f"the code of {code} does not match its journal"
     if (task.error or {}).get("code") == "files-missing":
-        cause = "its worker does not have the files of its finished steps"
+        cause = "its replay does not find the files of its finished steps"
     sentences = [f"It is held, because {cause}.", _message(task)]
     if not details.cleans_up:
         sentences.append(

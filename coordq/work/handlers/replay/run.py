@@ -114,7 +114,7 @@ class DurableRun:
         """
         self._ignored_ends = 0
         self._closed_calls: WeakSet[DurableCall] = WeakSet()
-        self._has_released_data = False
+        self.has_released_data = False
         self._is_held = claim.is_held
         self._patches = {name: read_json(one.body) for name, one in self.journal.patches.items()}
         self._unconfirmed_patches = self.journal.patches_without_calls()
@@ -395,7 +395,7 @@ class DurableRun:
         self.claim = without_data(self.claim)
         self.journal.outcomes.clear()
         self.journal.change_sets.clear()
-        self.journal.changes_beside.clear()
+        self.journal.changes_during.clear()
         self.checkpoints = Checkpoints(None)
         self.next_arguments = None
         self.requested_arguments = None
@@ -409,7 +409,7 @@ class DurableRun:
         self.steps.release_data()
         self.cancellation.release_data()
         self.spawns.remote.clear()
-        self._has_released_data = True
+        self.has_released_data = True
         for call in list(self._closed_calls):
             call.release_data()
 
@@ -419,7 +419,7 @@ class DurableRun:
         If the run is already over and the call raised, its data is freed right away.
         """
         self._closed_calls.add(call)
-        if self._has_released_data and call.raised is not None:
+        if self.has_released_data and call.raised is not None:
             asyncio.get_running_loop().call_soon(call.release_data)
 
     def cancel_branches(self) -> None:

@@ -416,7 +416,7 @@ class Scope:
             self.order.release(call.turn)
             call.turn = None
         if call.workspace is not None:
-            call.workspace.release(call)
+            call.workspace.after_step(call)
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Waits until `condition`, which checks `open_calls` or `running`, returns True."""

@@ -58,9 +58,9 @@ class ChangeSet(TypedDict):
     """What has changed in a workspace between two scans. See `replay/files/workspace.py`."""
 
     id: str
-    after: list[str]
+    parents: list[str]
     """The IDs of the change sets that have to be applied first."""
-    beside: list[str]
+    steps: list[str]
     """The IDs of the steps and sections whose work may be among the changes."""
     files: int
     """How many files and links have been written or deleted."""
@@ -108,7 +108,7 @@ class Entry:
     """
     ended_ms: int = 0
     """When the call ended, in milliseconds since 1970 by Redis's clock."""
-    workspace: Sequence[str] = ()
+    change_set_ids: Sequence[str] = ()
     """The IDs of the latest change sets of the task's workspace when the step ended."""
     changes: ChangeSet | None = None
     """The changes to the workspace that this outcome is the first to contain."""

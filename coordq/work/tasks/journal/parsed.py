@@ -140,12 +140,13 @@ class ParsedJournal:
 
         The change sets of discarded steps are included, because later ones may build on them.
         """
-        self.changes_beside: dict[str, list[Entry]] = {}
+        self.changes_during: dict[str, list[Entry]] = {}
         """For the ID of a step or section, the entries whose changes may include its work."""
-        self.excused_files: dict[str, int] = {}
+        self.may_be_missing: dict[str, int] = {}
         """Maps each path that a replay may lack to the number of the entry that says so.
 
-        The task has removed the file, or an operator has resumed the task without it.
+        The task has removed the file, or an operator has resumed the task without it. A resume may
+        also add the new path of a workspace, or "<workspace>" for the folders of a starting point.
         """
         self._rewinds_at_start: dict[str, int] = {}
         """The number of rewinds that had happened when a call first began, keyed by call.
@@ -207,8 +208,8 @@ class ParsedJournal:
     def _add_changes(self, entry: Entry) -> None:
         if changes := entry.changes:
             self.change_sets.setdefault(changes["id"], (entry.number, changes))
-            for call_id in changes["beside"]:
-                self.changes_beside.setdefault(call_id, []).append(entry)
+            for call_id in changes["steps"]:
+                self.changes_during.setdefault(call_id, []).append(entry)
 
     def _note_what_is_optional(self, entry: Entry) -> None:
         # Let a replay skip calls that the handler made while cleaning up after an error or a
@@ -276,7 +277,7 @@ class ParsedJournal:
             self.inner_clean_ups[entry.id] = entry
 
     def _apply_handled(self, entry: Entry) -> None:
-        self.excused_files |= dict.fromkeys(entry.removed_files, entry.number)
+        self.may_be_missing |= dict.fromkeys(entry.removed_files, entry.number)
         for call, status in read_json(entry.body).items():
             self.handled.add(call)
             if status != FAILED and call in self._tentative:
@@ -294,7 +295,7 @@ class ParsedJournal:
         `body` comes from the journal entry that is written when an operator resumes a held task.
         """
         self.passed_over.update(body.get("calls", ()))
-        self.excused_files |= dict.fromkeys(body.get("files", ()), self.length)
+        self.may_be_missing |= dict.fromkeys(body.get("files", ()), self.length)
         if "from" in body:
             later = [call for call in self.calls() if call.number >= body["from"]]
             self.passed_over.update(call.call for call in later)
@@ -403,7 +404,7 @@ class ParsedJournal:
             number, change_set = self.change_sets[change_set_id]
             if number not in found:
                 found[number] = change_set
-                wanted += change_set["after"]
+                wanted += change_set["parents"]
         return [found[number] for number in sorted(found)]
 
     def written_files(self) -> list[str]:
@@ -412,7 +413,7 @@ class ParsedJournal:
             path
             for entry in self.outcomes.values()
             for path in entry.written_files
-            if entry.number > self.excused_files.get(path, 0)
+            if entry.number > self.may_be_missing.get(path, 0)
         ]
 
     def patches_without_calls(self) -> set[str]:

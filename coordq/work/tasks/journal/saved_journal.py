@@ -123,8 +123,8 @@ class SavedJournal:
             texts = {name: getattr(entry, name) for name in names}
             if entry.changes and secrets:
                 data = mask_changes(entry.changes["data"], secrets)
-                beside = mask_texts(entry.changes["beside"], secrets)
-                entry = replace(entry, changes=entry.changes | {"data": data, "beside": beside})
+                steps = mask_texts(entry.changes["steps"], secrets)
+                entry = replace(entry, changes=entry.changes | {"data": data, "steps": steps})
             user_keys = entry.kind == HANDLED or (entry.kind == STEP and entry.status == SUCCEEDED)
             body = mask_texts(read_json(entry.body), secrets, user_keys=user_keys)
             return replace(entry, body=dump_value(body), **mask_texts(texts, secrets))

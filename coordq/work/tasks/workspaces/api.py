@@ -23,37 +23,42 @@ async def save_files(engine: AsyncEngine, task_id: str, path: str | os.PathLike[
     """Creates a folder with a task's stored files. See `client.tasks.save_files`."""
     target = Path(path)
     journal = await get_journal(engine, task_id)
-    stored = [entry.workspace for entry in journal.calls() if entry.workspace]
+    stored = [entry.change_set_ids for entry in journal.calls() if entry.change_set_ids]
     if not stored:
         raise NotFound(
             f"Task {task_id} has no stored files. Files are stored only inside `with "
             "ctx.workspace()`, and only if they change after the block's first step has begun.",
             id=task_id,
         )
-    descriptor = await run_in_thread(partial(_create, target))
+    await run_in_thread(partial(_create, target))
     try:
-        folder = Folder(descriptor, ".")
         with reading_journal(task_id):
             for change_set in journal.change_sets_for(stored[-1]):
                 data = await blobs.load(engine, change_set["data"].encode())
-                await run_in_thread(partial(_apply, folder, data))
-        return folder.file_paths()
+                await run_in_thread(partial(_apply, data, target))
     except BaseException:
-        shutil.rmtree(target, ignore_errors=True)
+        await run_in_thread(partial(shutil.rmtree, target, ignore_errors=True))
         raise
-    finally:
-        os.close(descriptor)
+    return await run_in_thread(partial(_list_files, target))
 
 
-def _create(target: Path) -> int:
+def _create(target: Path) -> None:
     try:
         target.mkdir(parents=True)
     except OSError as error:
         message = f"The folder {target} cannot be created: {error.strerror}. Name a new folder."
         raise InvalidInput(message) from error
-    return os.open(target, os.O_RDONLY)
 
 
-def _apply(folder: Folder, data: bytes) -> None:
-    # The starting point is not stored, so its folders are missing.
-    folder.apply(load_changes(data), creates_folders=True)
+def _apply(data: bytes, target: Path) -> None:
+    descriptor = os.open(target, os.O_RDONLY)
+    try:
+        # The starting point is not stored, so its folders are missing.
+        Folder(descriptor, ".").apply(load_changes(data), creates_folders=True)
+    finally:
+        os.close(descriptor)
+
+
+def _list_files(target: Path) -> list[str]:
+    files = (path for path in target.rglob("*") if path.is_symlink() or path.is_file())
+    return sorted(str(path.relative_to(target)) for path in files)

@@ -6,13 +6,15 @@ relative to the descriptor of the folder above it.
 
 from __future__ import annotations
 
+import errno
 import fnmatch
 import os
 import re
 import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Final
 
 from coordq.work.tasks.workspaces.model import STORED_KINDS, Change, Changes
@@ -20,6 +22,7 @@ from coordq.work.tasks.workspaces.model import STORED_KINDS, Change, Changes
 OPEN_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _PERMISSIONS: Final = 0o777
 """The bits of a mode that are restored. The setuid, setgid and sticky bits are not."""
+_HAS_BEEN_REPLACED: Final = (errno.ENOENT, errno.EISDIR, errno.ELOOP, errno.EINVAL)
 _TICK_POLL_S: Final = 0.001
 _TICK_POLLS_MAX: Final = 3000
 
@@ -46,21 +49,26 @@ class Folder:
             this one and creates it again.
         name: The folder's name in `parent`.
         exclude: Patterns for the names or paths to leave out.
+        on_special_file: Called with each pipe, socket or device that a scan leaves out.
     """
 
-    def __init__(self, parent: int, name: str, exclude: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        parent: int,
+        name: str,
+        exclude: Sequence[str] = (),
+        on_special_file: Callable[[str], object] = str,
+    ) -> None:
         self._parent = parent
         self._name = name
-        patterns = [one.removeprefix("./").removeprefix("**/").strip("/") for one in exclude]
-        self._is_excluded = re.compile("|".join(map(fnmatch.translate, patterns))).fullmatch
+        self._is_excluded = re.compile("|".join(map(_regular_expression, exclude))).fullmatch
         self._stamps: Stamps = {}
-        self.special_files: set[str] = set()
-        """The pipes, sockets and devices that scans have found and left out."""
+        self._on_special_file = on_special_file
 
     # -- Finding and reading changes ---------------------------------------------------------------
 
     def scan(self, *, checks_contents: bool = True) -> Stamps:
-        """Returns the new stamps of the changed paths. Pass them to `accept` once stored.
+        """Returns the stamps of the changed paths. Once stored, they go to `set_baseline`.
 
         Args:
             checks_contents: If False, the scan is faster, but misses changes to existing files.
@@ -82,7 +90,7 @@ class Folder:
             path = prefix + entry.name
             known = self._stamps.get(path)
             # A restored path stays, even if a deploy has since excluded it.
-            if known is None and any(map(self._is_excluded, [entry.name, path])):
+            if known is None and self._is_excluded(path):
                 continue
             may_skip = not checks_contents and entry.is_file(follow_symlinks=False)
             if may_skip and known and stat.S_ISREG(known[0]):
@@ -98,7 +106,7 @@ class Folder:
             if stat.S_IFMT(status.st_mode) in STORED_KINDS:
                 stamps[path] = _stamp(status)
             else:
-                self.special_files.add(path)
+                self._on_special_file(path)
 
     def _wait_for_clock(self, stamps: Stamps) -> None:
         """Waits until the disk's clock has passed these stamps.
@@ -113,7 +121,7 @@ class Folder:
                 return
             time.sleep(_TICK_POLL_S)
 
-    def accept(self, stamps: Stamps) -> None:
+    def set_baseline(self, stamps: Stamps) -> None:
         """Makes later scans compare with these stamps."""
         for path, stamp in stamps.items():
             if stamp == _DELETED:
@@ -136,31 +144,37 @@ class Folder:
         old_mode = self._stamps.get(path, _DELETED)[0]
         return stat.S_ISDIR(old_mode) and stat.S_ISDIR(new_mode)
 
-    def file_paths(self) -> list[str]:
-        """Returns the sorted paths of the files and links that have been accepted or applied."""
-        return sorted(path for path, stamp in self._stamps.items() if not stat.S_ISDIR(stamp[0]))
-
     def read(self, stamps: Stamps) -> Changes:
-        """Returns the changes for the result of a scan."""
+        """Returns the changes for the result of a scan.
+
+        A file that has been removed or replaced since the scan counts as deleted, also in `stamps`.
+        The next scan then reports whatever is at its path.
+        """
         changes = {}
         for path, (mode, size, modified_ns, _, _) in stamps.items():
             is_existing_folder = self._is_existing_folder(path, mode)
-            try:
-                content = self._content(path, mode, size)
+            content = self._content(path, mode, size) if mode and not stat.S_ISDIR(mode) else b""
+            if content is None:
+                stamps[path] = _DELETED
+                changes[path] = Change()
+            else:
                 changes[path] = Change(mode, modified_ns, is_existing_folder, content)
-            except (FileNotFoundError, MissingFolder):
-                changes[path] = Change()  # It has been removed since the scan.
         return changes
 
-    def _content(self, path: str, mode: int, size: int) -> bytes:
-        if not mode or stat.S_ISDIR(mode):
-            return b""
-        with self._place_of(path) as (folder, name):
-            if stat.S_ISLNK(mode):
-                return os.readlink(os.fsencode(name), dir_fd=folder)
-            descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
-        with os.fdopen(descriptor, "rb") as file:
-            return file.read(size)
+    def _content(self, path: str, mode: int, size: int) -> bytes | None:
+        try:
+            with self._open_parent(path) as (folder, name):
+                if stat.S_ISLNK(mode):
+                    return os.readlink(os.fsencode(name), dir_fd=folder)
+                with open(name, "rb", opener=partial(_open_file, folder)) as file:
+                    return file.read(size)
+        except MissingFolder:
+            return None
+        except OSError as error:
+            if error.errno in _HAS_BEEN_REPLACED:
+                return None
+            error.filename = path
+            raise
 
     # -- Applying changes --------------------------------------------------------------------------
 
@@ -177,10 +191,10 @@ class Folder:
         ordered = sorted(changes.items())
         for path, change in ordered:
             if not change.mode:
-                with suppress(MissingFolder), self._place_of(path) as (folder, name):
-                    delete(folder, name)
+                with suppress(MissingFolder), self._open_parent(path) as (folder, name):
+                    _delete(folder, name)
             elif not change.is_existing_folder:
-                with self._place_of(path, creates_folders=creates_folders) as (folder, name):
+                with self._open_parent(path, creates_folders=creates_folders) as (folder, name):
                     _write(folder, name, change)
         # Set modes and times last, because writing into a folder changes its modification time.
         stamps = dict.fromkeys(changes, _DELETED)
@@ -189,10 +203,10 @@ class Folder:
                 with suppress(MissingFolder, FileNotFoundError, NotADirectoryError):
                     stamps[path] = self._set_attributes(path, change)
         self._wait_for_clock(stamps)
-        self.accept(stamps)
+        self.set_baseline(stamps)
 
     def _set_attributes(self, path: str, change: Change) -> Stamp:
-        with self._place_of(path) as (parent, name):
+        with self._open_parent(path) as (parent, name):
             if stat.S_ISDIR(change.mode):
                 with _opened(parent, name) as folder:
                     os.fchmod(folder, change.mode & _PERMISSIONS)
@@ -201,7 +215,9 @@ class Folder:
             return _stamp(os.lstat(name, dir_fd=parent))
 
     @contextmanager
-    def _place_of(self, path: str, *, creates_folders: bool = False) -> Iterator[tuple[int, str]]:
+    def _open_parent(
+        self, path: str, *, creates_folders: bool = False
+    ) -> Iterator[tuple[int, str]]:
         """Yields the descriptor of the folder that holds a path, and the path's last name."""
         *folder_names, name = path.split("/")
         folder = self._parent
@@ -221,10 +237,20 @@ def sizes_of(stamps: Stamps) -> dict[str, int]:
     return {path: size for path, (_, size, _, _, _) in stamps.items()}
 
 
+def _regular_expression(pattern: str) -> str:
+    """Translates a pattern. As in Git, a slash before its end anchors it at the folder's top."""
+    pattern = pattern.rstrip("/")
+    if "/" in pattern and not pattern.startswith("**/"):
+        return fnmatch.translate(pattern.removeprefix("./").lstrip("/"))
+    return "(?s:.*/)?" + fnmatch.translate(pattern.removeprefix("**/"))
+
+
 def _stamp(status: os.stat_result) -> Stamp:
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, 0, status.st_mtime_ns, 0, 0
-    return status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
+    # uv and pnpm link the files of a shared cache. Each new link elsewhere sets the change time.
+    changed_ns = status.st_ctime_ns if status.st_nlink == 1 else status.st_mtime_ns
+    return status.st_mode, status.st_size, status.st_mtime_ns, changed_ns, status.st_ino
 
 
 @contextmanager
@@ -235,6 +261,11 @@ def _opened(parent: int, name: str) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def _open_file(folder: int, name: str, flags: int) -> int:
+    """Opens a file without following a link, or waiting for the other end of a pipe."""
+    return os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
 
 
 @contextmanager
@@ -258,18 +289,24 @@ def _status(folder: int, name: str) -> os.stat_result | None:
         return None
 
 
-def delete(parent: int, name: str) -> None:
+def make_empty(folder: int) -> None:
+    """Removes all that a folder holds, and leaves the folder accessible only to its owner."""
+    os.fchmod(folder, stat.S_IRWXU)
+    for name in os.listdir(folder):
+        _delete(folder, name)
+
+
+def _delete(parent: int, name: str) -> None:
     """Removes a file, a link, or a folder with all that it holds, if the name exists."""
     status = _status(parent, name)
     if status is None:
         return
     is_folder = stat.S_ISDIR(status.st_mode)
     if is_folder:
-        if ~status.st_mode & stat.S_IRWXU:
+        if not status.st_mode & stat.S_IRUSR:
             os.chmod(name, stat.S_IRWXU, dir_fd=parent, follow_symlinks=False)
         with _opened(parent, name) as folder:
-            for inner_name in os.listdir(folder):  # noqa: PTH208 - it is a descriptor
-                delete(folder, inner_name)
+            make_empty(folder)
     remove = os.rmdir if is_folder else os.unlink
     with suppress(FileNotFoundError), _writable(parent):
         remove(name, dir_fd=parent)
@@ -282,7 +319,7 @@ def _write(folder: int, name: str, change: Change) -> None:
         return
     descriptor = _open_own_file(folder, name) if stat.S_ISREG(change.mode) else None
     if descriptor is None:
-        delete(folder, name)
+        _delete(folder, name)
         with _writable(folder):
             if stat.S_ISDIR(change.mode):
                 os.mkdir(name, dir_fd=folder)
@@ -304,7 +341,7 @@ def _open_own_file(folder: int, name: str) -> int | None:
     second hard link may also have a name outside the workspace.
     """
     with suppress(OSError):
-        descriptor = os.open(name, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
+        descriptor = _open_file(folder, name, os.O_WRONLY)
         status = os.fstat(descriptor)
         if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
             return descriptor

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from coordq.base.json_fields import read_json
-from coordq.base.masking import MASK
+from coordq.base.masking import MASK, mask_texts
 from coordq.work.tasks.blobs.model import VALUE_MAX
 
 CONTENT_MAX: Final = 45 * 1024 * 1024
@@ -31,11 +31,6 @@ class Change(NamedTuple):
     """Whether this is a folder of which only the mode or the modification time has changed."""
     content: bytes = b""
     """The bytes of a file, or the target of a link."""
-
-    @property
-    def is_folder(self) -> bool:
-        """Whether the path is now a folder."""
-        return stat.S_ISDIR(self.mode)
 
 
 Changes = dict[str, Change]
@@ -66,21 +61,22 @@ def load_changes(data: bytes) -> Changes:
     for path, mode, modified_ns, is_existing_folder, size in read_json(stream.readline()):
         if {"", ".", ".."} & set(path.split("/")):
             raise ValueError(f"the stored path {path!r} leads out of the workspace")
-        if mode and stat.S_IFMT(mode) not in STORED_KINDS:
+        kinds = {stat.S_IFDIR} if is_existing_folder else STORED_KINDS
+        if mode and stat.S_IFMT(mode) not in kinds:
             raise ValueError(f"the stored path {path!r} is not a file, a folder or a link")
         changes[path] = Change(mode, modified_ns, is_existing_folder, stream.read(size))
     return changes
 
 
 def mask_changes(data: str, secrets: Collection[str]) -> str:
-    """Returns encoded changes in which the secrets are masked wherever a file has their text."""
+    """Returns encoded changes in which the secrets are masked, in names and in contents."""
     changes = load_changes(data.encode())
     masked = {}
     for path, change in changes.items():
         content = change.content
         for secret in secrets:
             content = content.replace(secret.encode(errors="surrogatepass"), MASK.encode())
-        masked[path] = change._replace(content=content)
+        masked[mask_texts(path, secrets)] = change._replace(content=content)
     return data if masked == changes else dump_changes(masked).decode()
 
 

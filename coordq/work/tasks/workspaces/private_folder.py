@@ -19,7 +19,7 @@ from coordq.base import settings
 from coordq.base.ids import is_id
 from coordq.base.wording import warn_once
 from coordq.errors import CoordqError, InvalidSetting
-from coordq.work.tasks.workspaces.folder import OPEN_FOLDER, delete
+from coordq.work.tasks.workspaces.folder import OPEN_FOLDER, make_empty
 
 PREFIX: Final = "coordq-workspace-"
 
@@ -42,13 +42,14 @@ def workspace_path(task_id: str) -> Path:
     return base_folder() / f"{PREFIX}{task_id}" / "files"
 
 
-def create(path: Path) -> int | None:
-    """Creates and locks an empty private folder, and returns its descriptor.
+def acquire(path: Path) -> int | None:
+    """Locks a private folder, which is created if necessary, and returns its descriptor.
 
-    Returns None if another run still uses the path. Raises OSError, and CoordqError
-    (workspace-unusable) if somebody else has put something there.
+    The folder may hold the files of a dead worker. Returns None if another run still uses it.
+    Raises OSError, and CoordqError (workspace-unusable) if somebody else has prepared the path.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    with suppress(FileExistsError):
+        path.mkdir(stat.S_IRWXU, parents=True)
     with suppress(FileNotFoundError):
         if not _is_own_folder(path.lstat()):
             raise CoordqError(
@@ -57,22 +58,17 @@ def create(path: Path) -> int | None:
                 "worker's user can write to.",
                 code="workspace-unusable",
             )
-        _remove_unless_locked(path)
-    try:
-        path.mkdir(stat.S_IRWXU)
-    except FileExistsError:
-        return None
     return _lock(path)
 
 
 def remove(path: Path, descriptor: int) -> None:
-    """Removes a private folder that the caller has locked, and unlocks it. Raises OSError."""
+    """Removes a private folder that the caller has locked, and unlocks it. Logs any error."""
     try:
-        for name in os.listdir(descriptor):
-            delete(descriptor, name)
-        with suppress(FileNotFoundError):
-            if os.path.samestat(os.fstat(descriptor), path.lstat()):
-                path.rmdir()
+        make_empty(descriptor)
+        if _is_at(path, descriptor):
+            path.rmdir()
+    except Exception as error:  # noqa: BLE001 - the task's outcome does not depend on it
+        warn_once(_log, f"the workspace {path} cannot be removed: {error}")
     finally:
         fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked process may have the descriptor too.
         os.close(descriptor)
@@ -81,23 +77,22 @@ def remove(path: Path, descriptor: int) -> None:
 def remove_abandoned() -> None:
     """Removes the private folders that this user's dead workers have left behind."""
     for path in base_folder().glob(f"{PREFIX}*"):
-        try:
-            if is_id(path.name.removeprefix(PREFIX)) and _is_own_folder(path.lstat()):
-                _remove_unless_locked(path)
-        except FileNotFoundError:
-            continue  # Its run has just ended.
-        except (OSError, RecursionError) as error:
-            warn_once(_log, f"the abandoned workspace {path} cannot be removed: {error}")
+        with suppress(OSError):  # It is not a folder, or it belongs to another user.
+            descriptor = _lock(path) if is_id(path.name.removeprefix(PREFIX)) else None
+            if descriptor is not None:
+                remove(path, descriptor)
 
 
 def _is_own_folder(status: os.stat_result) -> bool:
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
 
 
-def _remove_unless_locked(path: Path) -> None:
-    descriptor = _lock(path)
-    if descriptor is not None:
-        remove(path, descriptor)
+def _is_at(path: Path, descriptor: int) -> bool:
+    """Returns whether an open folder belongs to this user, and is still at its path."""
+    status = os.fstat(descriptor)
+    with suppress(FileNotFoundError):
+        return _is_own_folder(status) and os.path.samestat(status, path.lstat())
+    return False
 
 
 def _lock(path: Path) -> int | None:
@@ -106,11 +101,10 @@ def _lock(path: Path) -> int | None:
         descriptor = os.open(path, OPEN_FOLDER)
     except FileNotFoundError:
         return None
-    with suppress(BlockingIOError, FileNotFoundError):
+    with suppress(BlockingIOError):
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # The previous holder of the lock may have removed the folder since it was opened.
-        status = os.fstat(descriptor)
-        if _is_own_folder(status) and os.path.samestat(status, path.lstat()):
+        if _is_at(path, descriptor):
             return descriptor
     os.close(descriptor)
     return None

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.files.workspace import KEY, Workspace
+from coordq.work.handlers.replay.files.workspace import STEP_KEY, Workspace
 from coordq.work.handlers.replay.files.written_files import install_audit_hook
 from coordq.work.handlers.replay.identity import current_workspace
 from coordq.work.tasks.workspaces.private_folder import workspace_path
@@ -37,88 +37,77 @@ class WorkspaceBlock:
 
     def __enter__(self) -> Path:
         workspace = self._prepare(is_async=False)
-        run_blocking = workspace.run.backend.run_blocking
-        try:
-            stored_path = self._record(KEY, str(workspace.path))
-            run_blocking(self._open(stored_path))
-        except BaseException:
-            run_blocking(workspace.close())
-            raise
+        stored_path = self._record(STEP_KEY, str(workspace.path))
+        workspace.run.backend.run_blocking(self._open(stored_path))
         current_workspace.set(workspace)
         return workspace.path
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        workspace = self._workspace
-        run_blocking = workspace.run.backend.run_blocking
+        run_blocking = self._workspace.run.backend.run_blocking
         try:
             if error_type is None:
-                run_blocking(workspace.wait_for_steps(workspace.run.scope.open_calls))
-                self._record(f"{KEY} end")
+                run_blocking(self._workspace.wait_for_steps())
+                self._record(f"{STEP_KEY} end")
         finally:
             current_workspace.set(None)
-            run_blocking(workspace.close())
+            run_blocking(self._workspace.close())
 
     async def __aenter__(self) -> Path:
         workspace = self._prepare(is_async=True)
-        try:
-            stored_path = await self._record(KEY, str(workspace.path))
-            await self._open(stored_path)
-        except BaseException:
-            await workspace.close()
-            raise
+        await self._open(await self._record(STEP_KEY, str(workspace.path)))
         current_workspace.set(workspace)
         return workspace.path
 
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        workspace = self._workspace
         try:
             if error_type is None:
-                await workspace.wait_for_steps(workspace.run.scope.open_calls)
-                await self._record(f"{KEY} end")
+                await self._workspace.wait_for_steps()
+                await self._record(f"{STEP_KEY} end")
         finally:
             current_workspace.set(None)
-            await workspace.close()
+            await self._workspace.close()
 
     def _prepare(self, *, is_async: bool) -> Workspace:
-        """Checks that the block may begin here, and reserves the task's only workspace."""
+        """Checks that the block may begin here, and returns its workspace, still unopened."""
         ctx = self._ctx
         is_awaited = ctx._is_awaited()
         run = ctx._durable_run("workspace")
         ctx._refuse_inside_step("workspace")
-        problem = ""
         if is_async and not is_awaited:
-            problem = "A task that is defined with `def` has to write `with ctx.workspace()`."
-        elif is_awaited and not is_async:
-            problem = "An async task has to write `async with ctx.workspace()`."
-        elif run.enclosing is not None:
-            problem = "A node cannot open a workspace. Run the whole graph inside ctx.workspace."
-        elif run.workspace is not None:
-            problem = "A task has one workspace at a time. Use a subfolder, or spawn a child task."
-        if problem:
-            raise ctx._fail(mark_final(InvalidInput(problem)))
+            raise self._mistake("A `def` task has to write `with ctx.workspace()`.")
+        if is_awaited and not is_async:
+            raise self._mistake("An async task has to write `async with ctx.workspace()`.")
+        if run.enclosing is not None:
+            raise self._mistake(
+                "A LangGraph node cannot open a workspace. Open it around the graph."
+            )
         install_audit_hook()
         may_chdir = ctx._handler is None or ctx._handler.declares_isolation
         self._workspace = Workspace(run, workspace_path(ctx.task_id), ctx.log, may_chdir=may_chdir)
-        run.workspace = self._workspace
         return self._workspace
+
+    def _mistake(self, message: str) -> Exception:
+        return self._ctx._fail(mark_final(InvalidInput(message)))
 
     def _record(self, key: str, value: str | None = None) -> Any:
         """Stores a value as a step. A replay gets the earlier value instead."""
         # A handler that continues from a checkpoint may have skipped earlier blocks.
         key = f"{key} {self._workspace.run.checkpoints.read_state_digest}".strip()
-        options = self._ctx.step._options._replace(max_attempts=1, is_record=True)
-        return self._ctx._run_step(options, key, lambda: value, (), {})
+        return self._ctx.step._with(max_attempts=1, is_record=True)(key, lambda: value)
 
     async def _open(self, stored_path: str) -> None:
-        workspace = self._workspace
-        run = workspace.run
-        path = str(workspace.path)
-        if path != stored_path and path not in run.journal.excused_files:
+        run = self._workspace.run
+        if run.workspace is not None:
+            raise self._mistake(
+                "A task has one workspace at a time. Use a subfolder or a child task."
+            )
+        path = str(self._workspace.path)
+        if path != stored_path and path not in run.journal.may_be_missing:
             problem = f"The task's workspace was at {stored_path}, but here it would be at {path}"
+            advice = "Give all workers the same COORDQ_WORKSPACE_DIR or temporary folder"
             if run.dry_replay is None:
-                advice = "Give all workers the same COORDQ_WORKSPACE_DIR or temporary folder"
                 raise run.order.hold_for_files([path], problem, advice)
             run.dry_replay.other_workspace = (
                 f"{problem}. Set COORDQ_WORKSPACE_DIR as on the workers"
             )
-        await workspace.open(self._exclude)
+        await self._workspace.open(self._exclude)

@@ -6,23 +6,23 @@ outcome names the latest change sets. To replay the outcome, these are applied a
 predecessors, each only once in a run. A finished step thus brings back the files of its nested
 steps, although a replay skips those steps.
 
-A scan cannot tell who wrote a file. So a change set may hold the unfinished work of the steps that
-ran beside its own, and it lists those steps. `block.py` opens and closes the workspace.
+A scan cannot tell who wrote a file. So a change set may hold the partial files of parallel steps,
+and it lists those steps. `block.py` opens and closes the workspace.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import os
+import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -32,7 +32,7 @@ from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, ChangeSet, Entry, step_name
 from coordq.work.tasks.workspaces import private_folder
-from coordq.work.tasks.workspaces.folder import Folder, MissingFolder, Stamps, sizes_of
+from coordq.work.tasks.workspaces.folder import Folder, MissingFolder, Stamps, make_empty, sizes_of
 from coordq.work.tasks.workspaces.model import CONTENT_MAX, dump_changes, largest_path, load_changes
 
 if TYPE_CHECKING:
@@ -41,14 +41,13 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.steps.steps import StepCall
 
 T = TypeVar("T")
-KEY: Final = "<workspace>"
+STEP_KEY: Final = "<workspace>"
 """The start of the keys of the steps that a workspace adds to the journal."""
 POLL_S: Final = 0.05
 LOCK_TRIES: Final = 20
 SNOOZE_S: Final = 2.0
 """How long a task is postponed while an earlier run of it still uses the folder."""
-
-_log: Final = logging.getLogger("coordq.worker")
+_EXCLUDE_IT: Final = "Make the path readable, or name it in ctx.workspace(exclude=[...])"
 
 
 class Workspace:
@@ -66,9 +65,9 @@ class Workspace:
         self.path = path
         self.may_chdir = may_chdir
         self.is_open = False
-        self._log = log
+        self.log = log
         self._thread = ThreadPoolExecutor(1, "coordq-workspace")
-        """Does all work on the disk, in order, even if the caller is cancelled meanwhile."""
+        """Does all work on the disk in order, so that the folder is never removed during a scan."""
         self._descriptor: int | None = None
         self._folder: Folder
         self._has_starting_point = False
@@ -77,115 +76,124 @@ class Workspace:
         self._applied: set[str] = set()
         """The IDs of the change sets that the folder contains."""
         self._latest: list[str] = []
-        """The applied change sets that precede no other applied change set."""
-        self._changing = asyncio.Lock()
+        """The IDs of the applied change sets that are not the parent of another one."""
+        self._changes_lock = asyncio.Lock()
         """Held while a change set is made or applied."""
-        self._delivering = asyncio.Lock()
+        self._outcome_lock = asyncio.Lock()
         """Held from an outcome's scan until the handler gets the outcome. See `add_changes`."""
-        self._delivering_call: DurableCall | None = None
+        self._outcome_lock_holder: DurableCall | None = None
         self._running: set[str] = set()
         """The IDs of the running steps and sections that may change files."""
         self._unfinished: set[str] = set()
-        """The IDs of those that have run without an outcome since `_running` was last empty."""
+        """The steps and sections without an outcome, whose writes may be in the next change set."""
+        self._partly_stored: set[str] = set()
+        """The steps and sections whose writes may be in a change set that this run has stored."""
 
     # -- Opening and closing -----------------------------------------------------------------------
 
     async def open(self, exclude: Sequence[str]) -> None:
-        """Creates the folder. Call `close` afterwards, even if this method raises."""
-        with self._failing_the_run("The workspace cannot be created"):
-            await self._in_thread(self._create, exclude)
-        if self._descriptor is None:
-            self._log(f"an earlier run of this task still uses {self.path}, so the task waits")
+        """Creates the empty folder, or postpones the task if an earlier run still uses it."""
+        self.run.workspace = self
+        try:
+            with self._failing_the_run("The workspace cannot be created"):
+                self.is_open = await self._in_thread(self._create, exclude)
+        finally:
+            if not self.is_open:
+                await self.close()
+        if not self.is_open:
+            self.log(f"an earlier run of this task still uses {self.path}, so the task waits")
             snooze = Snooze(SNOOZE_S)
             self.run.fail(snooze)
             raise snooze
-        self.is_open = True
 
-    def _create(self, exclude: Sequence[str]) -> None:
+    def _create(self, exclude: Sequence[str]) -> bool:
         # The lock's holder may be about to finish removing the folder, so try a few times.
         for _ in range(LOCK_TRIES):
-            self._descriptor = private_folder.create(self.path.parent)
+            self._descriptor = private_folder.acquire(self.path.parent)
             if self._descriptor is not None:
+                make_empty(self._descriptor)
                 os.mkdir(self.path.name, dir_fd=self._descriptor)
-                self._folder = Folder(self._descriptor, self.path.name, exclude)
-                return
+                report_once = cache(self._report_special_file)
+                self._folder = Folder(self._descriptor, self.path.name, exclude, report_once)
+                return True
             time.sleep(POLL_S)
+        return False
 
-    async def wait_for_steps(self, calls: Iterable[DurableCall]) -> None:
-        """Waits until one of the scope's sets of calls has no step of this workspace left."""
-        if not self.run.is_stopped:
-            await self.run.scope.wait_until(lambda: not self._is_used_by(calls))
+    def _report_special_file(self, path: str) -> None:
+        self.log(f"{path!r} in the workspace is not stored, since it is not a regular file")
 
-    def _is_used_by(self, calls: Iterable[DurableCall]) -> bool:
-        return any(call.workspace is self for call in calls)
+    async def wait_for_steps(self) -> None:
+        """Waits until the steps that the block has started have ended."""
+        calls = self.run.scope.open_calls
+        await self.run.scope.wait_until(lambda: all(one.workspace is not self for one in calls))
 
     async def close(self) -> None:
-        """Lets the running steps store their changes, and removes the folder."""
-        try:
-            await self.wait_for_steps(self.run.scope.running)
-        finally:
-            self.is_open = False
-            self.run.workspace = None
-            if self._has_running_code():
-                BackgroundTasks.start_thread(self._remove_when_unused)
-            else:
-                await asyncio.shield(self._in_thread(self._remove))
+        """Removes the folder. Steps that still run keep it, and its lock, until they have ended."""
+        self.is_open = False
+        self.run.workspace = None
+        if self._is_in_use():
+            BackgroundTasks.start_thread(self._remove_when_unused)
+        else:
+            await asyncio.shield(asyncio.wrap_future(self._start_removal()))
 
-    def _has_running_code(self) -> bool:
-        return self._is_used_by(self.run.scope.running | self.run.steps.in_threads)
+    def _is_in_use(self) -> bool:
+        # The thread of a step that has timed out or was cancelled may still write files.
+        has_thread = any(step.workspace is self for step in self.run.steps.in_threads.copy())
+        return has_thread or (bool(self._running) and not self.run.has_released_data)
 
     def _remove_when_unused(self) -> None:
-        """Keeps the lock while a step that has timed out or was cancelled may still write files."""
-        while self._has_running_code():
+        while self._is_in_use():
             time.sleep(POLL_S)
-        self._thread.submit(self._remove)
+        self._start_removal()
 
-    def _remove(self) -> None:
-        self._thread.shutdown(wait=False)
-        try:
+    def _start_removal(self) -> Future[None]:
+        def remove() -> None:
             if self._descriptor is not None:
                 private_folder.remove(self.path.parent, self._descriptor)
-        except (OSError, RecursionError) as error:
-            _log.warning("the workspace %s cannot be removed: %s", self.path, error)
+
+        removal = self._thread.submit(remove)
+        self._thread.shutdown(wait=False)
+        return removal
 
     # -- Storing changes ---------------------------------------------------------------------------
 
-    async def begin(self, call_id: str, *, changes_files: bool = True) -> None:
-        """Prepares the folder for a step or section that is about to run. Call `end` afterwards."""
-        if not self.is_open and not self._running:
+    async def before_step(self, step_id: str, *, changes_files: bool = True) -> None:
+        """Prepares the folder for a step or section. Call `note_stopped` even if this raises."""
+        is_nested = any(f"{step_id}/".startswith(f"{outer}/") for outer in self._running.copy())
+        if not self.is_open and not is_nested:
             error = InvalidInput(
-                f"The step {step_name(call_id)!r} cannot start, because its `ctx.workspace` block "
+                f"The step {step_name(step_id)!r} cannot start, because its `ctx.workspace` block "
                 "has ended. Wait inside the block for the threads and asyncio tasks that it starts."
             )
             raise mark_final(error)
-        await self._restore([])
         if not changes_files:
+            await self._restore([])
             return
-        await self._restore_unfinished_work(call_id)
-        with self._failing_the_run("The workspace cannot be read"):
-            await self._in_thread(self._folder.mark_changed)
         if not self._running:
             self._unfinished.clear()
-        self._running.add(call_id)
-        self._unfinished.add(call_id)
+        self._running.add(step_id)
+        await self._restore_partial_files(step_id)
+        self._unfinished.add(step_id)
+        with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
+            await self._in_thread(self._folder.mark_changed)
 
-    def end(self, call_id: str) -> None:
-        """Records that a step or section has stopped. Any thread may call this."""
-        self._running.discard(call_id)
+    def note_stopped(self, step_id: str) -> None:
+        """Records that a step or section no longer runs. Any thread may call this."""
+        self._running.discard(step_id)
 
-    def release(self, call: DurableCall) -> None:
+    def after_step(self, step: DurableCall) -> None:
         """Records that a step has ended, and lets the next outcome be stored."""
-        self.end(call.id)
-        if call is self._delivering_call:
-            self._delivering_call = None
-            self._delivering.release()
+        self.note_stopped(step.id)
+        if step is self._outcome_lock_holder:
+            self._outcome_lock_holder = None
+            self._outcome_lock.release()
 
     async def has_changes(self, step: StepCall) -> bool:
-        """Returns whether a failed attempt may have changed files that are not stored."""
+        """Returns whether a failed attempt may have changed files."""
         if not step.options.changes_files:
             return False
-        with self._failing_the_run("The workspace cannot be read"):
-            return bool(await self._in_thread(self._folder.scan))
+        with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
+            return bool(await self._in_thread(self._folder.scan)) or step.id in self._partly_stored
 
     async def add_changes(self, step: StepCall, entry: Entry) -> None:
         """Adds the folder's changes to a step's outcome, which the caller must store at once.
@@ -194,8 +202,8 @@ class Workspace:
         the handler could write a file after the scan for a later outcome, and in a replay that
         outcome would overwrite the file with its older version.
         """
-        await self._delivering.acquire()
-        self._delivering_call = step
+        await self._outcome_lock.acquire()
+        self._outcome_lock_holder = step
         if step.options.changes_files:
             await step.scope.order.settle()
             await self._add_changes(entry)
@@ -203,64 +211,53 @@ class Workspace:
 
     async def before_wait(self, wait: DurableCall) -> None:
         """Stores the changes since the last step, because a new wait removes the folder."""
-        entry = self._entry_for(wait)
-        if entry.call in self.run.journal.outcomes:
-            await self.restore_wait(wait)
-        # Running steps store the changes themselves, and a section starts again after a wait.
-        elif self.is_open and self._has_starting_point and not (self._running or wait.section_id):
-            async with self._delivering:
-                await self._add_changes(entry)
-                if entry.changes:
-                    self.run.writer.add(entry)
-            await self.run.writer.flush()
-
-    @staticmethod
-    def _entry_for(wait: DurableCall) -> Entry:
-        now_ms = clock.redis_now_ms()
-        return Entry(STEP, f"{KEY} {wait.id}", SUCCEEDED, optional=True, ended_ms=now_ms)
+        if await self.restore_wait(wait) or not self.is_open or not self._has_starting_point:
+            return
+        if self._running or wait.section_id:
+            return  # Running steps store the changes, and a section starts again after its wait.
+        entry = Entry(STEP, f"{STEP_KEY} {wait.id}", SUCCEEDED, optional=True)
+        entry.ended_ms = clock.redis_now_ms()
+        async with self._outcome_lock:
+            await self._add_changes(entry)
+            if entry.changes:
+                self.run.writer.add(entry)
+        await self.run.writer.flush()
 
     async def _add_changes(self, entry: Entry) -> None:
         subject = f"The files that step {step_name(entry.id)!r} has changed"
-        async with self._changing:
+        async with self._changes_lock:
             # The error is final, because a retry would repeat the step's other effects.
-            with self._failing_the_run(f"{subject} cannot be stored", is_final=True):
-                stamps = await self._scan()
-                if stamps:
+            with self._failing_the_run(f"{subject} cannot be stored", _EXCLUDE_IT, is_final=True):
+                if stamps := await self._in_thread(self._folder.scan):
                     entry.changes = await self._store(stamps, subject)
                     self._note_applied(entry.changes)
-                    self._thread.submit(self._folder.accept, stamps)
-        entry.workspace = self._latest
-
-    async def _scan(self) -> Stamps:
-        known = self._folder.special_files.copy()
-        stamps = await self._in_thread(self._folder.scan)
-        for path in sorted(self._folder.special_files - known):
-            self._log(f"{path!r} in the workspace is not stored, since it is not a regular file")
-        return stamps
+                    self._partly_stored.update(entry.changes["steps"])
+                    self._thread.submit(self._folder.set_baseline, stamps)
+        entry.change_set_ids = self._latest
 
     async def _store(self, stamps: Stamps, subject: str) -> ChangeSet:
-        beside = sorted(self._unfinished)
-        size = sum(sizes_of(stamps).values())
-        if size > CONTENT_MAX:
-            problem = f"{subject} have {size:,} bytes, but {CONTENT_MAX:,} are allowed."
-            _raise_too_large(problem, stamps, size)
+        steps = sorted(self._unfinished)
+        sizes = sizes_of(stamps)
+        if sum(sizes.values()) > CONTENT_MAX:
+            raise _too_large(subject, sizes, f"The limit is {CONTENT_MAX:,}")
         changes = await self._in_thread(self._folder.read, stamps)
         data = await self._in_thread(dump_changes, changes)
         try:
             data = await self.run.backend.store_blob(self.run.claim, data, subject)
-        except PayloadTooLarge as error:
-            _raise_too_large(error.message, stamps, size)
+        except PayloadTooLarge:
+            limit = "Even compressed, they need a blob store, which you set with COORDQ_BLOB_URL"
+            raise _too_large(subject, sizes, limit) from None
         return ChangeSet(
             id=os.urandom(8).hex(),
-            after=self._latest,
-            beside=beside,
-            files=sum(not change.is_folder for change in changes.values()),
+            parents=self._latest,
+            steps=steps,
+            files=sum(not stat.S_ISDIR(change.mode) for change in changes.values()),
             data=data.decode(),
         )
 
     def _note_applied(self, change_set: ChangeSet) -> None:
         self._applied.add(change_set["id"])
-        others = [one for one in self._latest if one not in change_set["after"]]
+        others = [one for one in self._latest if one not in change_set["parents"]]
         self._latest = [*others, change_set["id"]]
 
     # -- Restoring changes -------------------------------------------------------------------------
@@ -268,45 +265,49 @@ class Workspace:
     async def restore(self, outcome: Entry) -> None:
         """Gives the folder the files that it had when a replayed step ended."""
         if self.is_open:
-            await self._restore(outcome.workspace)
+            await self._restore(outcome.change_set_ids)
 
-    async def restore_wait(self, wait: DurableCall) -> None:
-        """Applies the changes that an earlier run has stored before a wait."""
-        if stored := self.run.journal.outcomes.get(self._entry_for(wait).call):
+    async def restore_wait(self, wait: DurableCall) -> bool:
+        """Applies what an earlier run has stored before a wait. Returns whether there is any."""
+        stored = self.run.journal.outcomes.get(f"{STEP} {STEP_KEY} {wait.id}")
+        if stored is not None:
             await self.restore(stored)
+        return stored is not None
 
-    async def _restore_unfinished_work(self, call_id: str) -> None:
-        """Applies the change sets in which other steps have stored this step's unfinished work.
+    async def _restore_partial_files(self, step_id: str) -> None:
+        """Applies the change sets in which parallel steps have stored this step's partial files.
 
         If they were applied while the step runs again, they would overwrite its new files.
         """
+        await self._restore([])
         journal = self.run.journal
-        entries = journal.changes_beside.get(call_id, [])
+        entries = journal.changes_during.get(step_id, [])
         for entry in entries:
-            is_nested = entry.id.startswith(f"{call_id}/")
+            is_nested = entry.id.startswith(f"{step_id}/")
             if not is_nested and journal.outcomes.get(entry.call) is entry:
-                await self._restore(entry.workspace)
-        if any(self._applied.issuperset(entry.workspace) for entry in entries):
-            self._log(
-                f"warning: the step {step_name(call_id)!r} runs again, and may find its own "
-                "half-written files. They were stored with a step that finished beside it"
+                await self._restore(entry.change_set_ids)
+        if any(self._applied.issuperset(entry.change_set_ids) for entry in entries):
+            self.log(
+                f"warning: the step {step_name(step_id)!r} runs again, and may find half-written "
+                "files from its interrupted attempt, because a parallel step has stored them"
             )
 
     async def _restore(self, change_set_ids: Sequence[str]) -> None:
         """Records the starting point if this is the first step, and applies change sets."""
-        with self._failing_the_run("The files of the workspace cannot be restored"):
-            if self._has_starting_point and self._applied.issuperset(change_set_ids):
-                return
-            async with self._changing:
-                if not self._has_starting_point:
-                    stamps = await self._in_thread(self._folder.scan)
-                    await self._in_thread(self._folder.accept, stamps)
-                    self._has_starting_point = True
-                for change_set in self.run.journal.change_sets_for(change_set_ids, self._applied):
+        if self._has_starting_point and not change_set_ids:
+            return
+        journal = self.run.journal
+        creates_folders = STEP_KEY in journal.may_be_missing
+        async with self._changes_lock:
+            if not self._has_starting_point:
+                with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
+                    await self._in_thread(lambda: self._folder.set_baseline(self._folder.scan()))
+                self._has_starting_point = True
+            with self._failing_the_run("The files of the workspace cannot be restored"):
+                for change_set in journal.change_sets_for(change_set_ids, self._applied):
                     data = await self.run.backend.load_blob(change_set["data"].encode())
                     changes = await self._in_thread(load_changes, data)
-                    was_resumed = KEY in self.run.journal.excused_files
-                    apply = partial(self._folder.apply, changes, creates_folders=was_resumed)
+                    apply = partial(self._folder.apply, changes, creates_folders=creates_folders)
                     self._note_applied(change_set)
                     await asyncio.shield(self._in_thread(apply))
 
@@ -318,7 +319,9 @@ class Workspace:
         return asyncio.wrap_future(job)
 
     @contextmanager
-    def _failing_the_run(self, problem: str, *, is_final: bool = False) -> Iterator[None]:
+    def _failing_the_run(
+        self, problem: str, advice: str = "Check the worker's disk", *, is_final: bool = False
+    ) -> Iterator[None]:
         """Makes an error in the block end the run, since the folder would differ in a replay."""
         if self._error is not None:
             raise self._error
@@ -326,7 +329,7 @@ class Workspace:
             yield
         except MissingFolder as missing:
             self._error = self.run.order.hold_for_files(
-                [KEY],
+                [STEP_KEY],
                 f"Stored changes write into the folder {missing.args[0]!r}, which the handler has "
                 "not created again before the first step of its workspace",
                 "The starting point must be the same in every run. If a name depends on the time "
@@ -336,17 +339,19 @@ class Workspace:
         except (CoordqError, OSError, *READ_ERRORS) as cause:
             error = cause
             if not isinstance(cause, CoordqError):
-                advice = "Check the worker's disk, or name the path in ctx.workspace(exclude=[...])"
+                advice = advice if isinstance(cause, OSError) else "Enqueue the task again"
                 error = CoordqError(f"{problem}: {cause}. {advice}.", code="workspace-unusable")
             self._error = mark_final(error) if is_final else error
             self.run.fail(error)
             raise error from None
 
 
-def _raise_too_large(problem: str, stamps: Stamps, size: int) -> NoReturn:
-    raise PayloadTooLarge(
-        f"{problem} The largest part is {largest_path(sizes_of(stamps))!r}. Create it before the "
-        "block's first step, or name it in ctx.workspace(exclude=[...]).",
+def _too_large(subject: str, sizes: dict[str, int], limit: str) -> PayloadTooLarge:
+    size = sum(sizes.values())
+    return PayloadTooLarge(
+        f"{subject} have {size:,} bytes, which is too much. {limit}. The largest part is "
+        f"{largest_path(sizes)!r}. Create it before the block's first step, or name it in "
+        "ctx.workspace(exclude=[...]).",
         code="files-too-large",
         size=size,
     )

@@ -47,7 +47,7 @@ class WrittenFiles:
     def __init__(self, run: DurableRun, root: str) -> None:
         self._run = run
         self._root = root
-        # A task that has to stop only cleans up, which is better done without its files than never.
+        # Skip the check for a cancelled task, so that its clean-up steps still run.
         self.needs_check = bool(root) and run.dry_replay is None and not run.claim.stop_reason
         self._noted: list[str] = []
         """The paths that the journal lists, and that existed when they were last checked."""
@@ -72,7 +72,7 @@ class WrittenFiles:
         names = join_names([repr(path) for path in missing], _NAMES_SHOWN)
         self._run.order.hold_for_files(
             missing,
-            f"Finished steps have written {names}, which this worker lacks in {self._root}",
+            f"Finished steps have written {names}, which this worker cannot find in {self._root}",
             "A worker that has the files continues the task. To keep files with the task, write "
             "them into ctx.workspace(), or give all workers a shared disk. If they are only "
             "scratch files, declare the task with check_files=False",
@@ -80,7 +80,7 @@ class WrittenFiles:
 
     def note_open(self, file: str | bytes) -> None:
         """Records that the caller opens a file for writing. Any thread may call this."""
-        if not self._root or len(self._noted) >= NOTED_MAX:
+        if not self._root:
             return
         path = _relative_path(file, self._root)
         if path is None:
@@ -93,6 +93,7 @@ class WrittenFiles:
 
     def add_to(self, outcome: Entry) -> None:
         """Lists the new files of a step or section in its outcome."""
+        had_none = not self._noted
         for owner_id in list(self._opened):
             if not f"{owner_id}/".startswith(f"{outcome.id}/"):
                 continue
@@ -101,6 +102,11 @@ class WrittenFiles:
                 if has_room and path not in self._noted and self._exists(path):
                     self._noted.append(path)
                     outcome.written_files = [*outcome.written_files, path]
+        if had_none and self._noted and (workspace := self._run.workspace):
+            workspace.log(
+                f"warning: a step has written {self._noted[0]!r} outside the workspace, where it "
+                "is not stored. Look for a relative path, or one that is computed at import"
+            )
 
     async def forget_removed(self) -> None:
         """Stores that the task has removed or renamed some of its noted files, if it has."""

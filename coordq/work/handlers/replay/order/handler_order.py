@@ -380,10 +380,10 @@ class HandlerOrder(OutcomeOrder):
         return self._hold(error, problem, pass_over, may_pass=may_pass)
 
     def hold_for_files(self, paths: list[str], problem: str, advice: str) -> JournalMismatch:
-        """Ends the run because the files of its finished steps cannot be had on this worker.
+        """Ends the run because the files of its finished steps are missing on this worker.
 
         Returns the exception to raise. `coordq resume` adds `paths` to the journal's
-        `excused_files`.
+        `may_be_missing`.
         """
         run = self._run
         if run.dry_replay is not None:

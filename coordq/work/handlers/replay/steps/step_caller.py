@@ -139,7 +139,11 @@ class StepCaller(Generic[ClientT]):
                 changes["cleanup"] = bool(cleanup)
             if limits is not None or cost is not None:
                 changes |= _check_limit_options(limits, cost, self._options)
-        return StepCaller(self._run_step, self._options._replace(**changes))
+        return self._with(**changes)
+
+    def _with(self, **fields: Any) -> StepCaller[ClientT]:
+        """Returns a `step` with other `StepOptions`, including those that only coordq sets."""
+        return StepCaller(self._run_step, self._options._replace(**fields))
 
 
 @contextmanager

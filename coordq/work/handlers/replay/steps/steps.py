@@ -432,7 +432,7 @@ class Steps:
         step.task = asyncio.current_task()
         run.written_files.watch()
         if step.workspace is not None and not step.scope.is_closed:
-            await step.workspace.begin(step.id, changes_files=step.options.changes_files)
+            await step.workspace.before_step(step.id, changes_files=step.options.changes_files)
         if step.scope.is_closed:
             raise await step.scope.unwind()
         if step.options.limits:

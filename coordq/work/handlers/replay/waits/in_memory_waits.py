@@ -51,7 +51,7 @@ class InMemoryWaits:
             return False
         run = self._run
         if run.workspace is not None:
-            return False  # Its lock would keep other workers of this machine from the task.
+            return False  # The folder's lock would stop other local workers from resuming the task.
         is_ending = run.is_stopped or run.scope.is_closed or run.requested_arguments is not None
         return not is_ending and run.backend.may_cache(run.claim, wait_s)
 

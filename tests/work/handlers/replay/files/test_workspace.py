@@ -33,7 +33,7 @@ def test_a_replay_restores_every_kind_of_change(tasks: Tasks) -> None:
     commands = [
         "echo edited >> page; rm gone; mv old new; mkdir empty; echo 1 > 'süß \\ *'",
         "chmod 751 page; ln -s new/deep link; ln -s nowhere broken; echo 2 > $(printf 'caf\\351')",
-        "rm -r new; echo file > new; chmod 400 new; rm link; mkdir link; ln page hard",
+        "rm -r new; echo file > new; chmod 400 new; rm link; mkdir link; ln new hard",
         "mkdir -p locked/in; echo 3 > locked/in/f; chmod 555 locked/in; touch -d 2001-02-03 locked",
         "cp -p page copy; tr e E < copy > page; touch -r copy page",  # Size and time stay the same.
     ]
@@ -177,6 +177,36 @@ def test_only_changes_are_stored(tasks: Tasks) -> None:
     assert tasks.stored_files(task) == expected
 
 
+@pytest.mark.parametrize(
+    ("pattern", "kept"),
+    [
+        ("out", []),
+        ("out/", []),
+        ("/out", ["src/out/f"]),
+        ("./out", ["src/out/f"]),
+        ("src/o*", ["out/f"]),
+    ],
+)
+def test_a_slash_anchors_a_pattern(tasks: Tasks, pattern: str, kept: list[str]) -> None:
+    def handler(ctx: SyncContext) -> None:
+        with ctx.workspace(exclude=[pattern]) as folder:
+            ctx.step("write", sh, folder, "mkdir -p out src/out; touch out/f src/out/f")
+
+    assert list(tasks.stored_files(tasks.start(handler))) == kept
+
+
+def test_a_link_to_a_shared_cache_does_not_change_when_others_link_it(tasks: Tasks) -> None:
+    cached = Path("cached").resolve()
+    cached.touch()
+
+    def handler(ctx: SyncContext) -> None:
+        with ctx.workspace() as folder:
+            (folder / "installed").hardlink_to(cached)
+            ctx.step("install elsewhere", Path("elsewhere").hardlink_to, cached)
+
+    assert tasks.changed_files(tasks.start(handler)) == {}
+
+
 def test_a_new_exclusion_deletes_no_stored_file(tasks: Tasks) -> None:
     exclude: list[str] = []
 
@@ -294,7 +324,7 @@ def test_a_step_that_is_cut_off_beside_another_one_is_named_in_the_log(  # noqa:
 
         async def outer() -> None:
             if has_failed:  # Replay the inner step only when `slow` has written its file again.
-                await wait_until_async(lambda: (folder / "slow").read_text() == "whole")
+                await wait_until_async(lambda: b"whole" in tree(folder).get("slow", ()))
             await run_quick()
             if not has_failed:
                 has_failed.append(True)
@@ -309,8 +339,32 @@ def test_a_step_that_is_cut_off_beside_another_one_is_named_in_the_log(  # noqa:
     task = tasks.start(handler)
 
     assert task.result == ["done", "whole"]
-    warning = "warning: the step 'slow' runs again, and may find its own half-written files"
+    warning = "warning: the step 'slow' runs again, and may find half-written files"
     assert any(warning in line for line in tasks.client.tasks.logs(task.id))
+
+
+def test_a_tool_that_fails_after_a_parallel_step_is_named_in_the_log(tasks: Tasks) -> None:
+    """The folder has no unstored changes then, so the tool could be retried within its run."""
+
+    async def handler(ctx: Context) -> None:
+        has_begun, has_finished = asyncio.Event(), asyncio.Event()
+
+        @durable_tool(max_attempts=2)
+        async def slow() -> None:
+            append(folder / "slow", "half")
+            has_begun.set()
+            if ctx.attempt == 1:
+                await has_finished.wait()
+                raise ConnectionError
+
+        async def run_quick() -> None:
+            await ctx.step("quick", has_begun.wait)
+            has_finished.set()
+
+        async with ctx.workspace() as folder:
+            await asyncio.gather(slow(), run_quick())
+
+    assert "half-written files" in str(tasks.client.tasks.logs(tasks.start(handler).id))
 
 
 def test_an_error_removes_the_folder_only_after_the_running_steps(tasks: Tasks) -> None:

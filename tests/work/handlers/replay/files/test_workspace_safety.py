@@ -85,7 +85,7 @@ def forge(tasks: Tasks, task_id: str, listing: list[list[object]]) -> None:
     shard = shard_of(task_id)
     key = keys.journal(keys.root(engine.namespace, shard), task_id)
     header, body = engine.execute(shard, "HGET", key, "2").split(b"\n")
-    rows = [[*row, 0, False, 4] for row in listing]
+    rows = [[path, mode, 0, path == "claims to be a folder", 4] for path, mode in listing]
     data = zlib.compress(json.dumps(rows).encode() + b"\n" + b"evil" * len(rows))
     fields = json.loads(header)
     fields["changes"]["data"] = base64.b64encode(data).decode()
@@ -99,6 +99,7 @@ def forge(tasks: Tasks, task_id: str, listing: list[list[object]]) -> None:
         ("{outside}/key", stat.S_IFREG | 0o644),
         ("..", 0),
         ("a\0b", stat.S_IFREG | 0o644),
+        ("claims to be a folder", stat.S_IFREG | 0o644),
         ("device", stat.S_IFCHR | 0o666),
     ],
 )

@@ -135,11 +135,38 @@ def test_the_files_of_the_handler_and_of_a_workspace_do_not_count(tasks: Tasks) 
     assert tasks.approve(task).state == "succeeded"
 
 
+def test_a_task_with_a_workspace_is_warned_if_it_writes_elsewhere(tasks: Tasks) -> None:
+    def handler(ctx: SyncContext) -> None:
+        with ctx.workspace():
+            ctx.step("write", write, "first")
+            ctx.step("write", write, "second")
+
+    (line,) = tasks.client.tasks.logs(tasks.start(handler).id)
+
+    assert "warning: a step has written 'first' outside the workspace" in line
+
+
 def test_at_most_twenty_files_are_noted(tasks: Tasks) -> None:
     task = replay_on_new_disk(tasks, lambda: write(*(f"file{number}" for number in range(50))))
 
     assert task.error is not None
     assert task.error["pass_over"] == {"files": [f"file{number}" for number in range(20)]}
+
+
+def test_a_file_that_replaces_twenty_others_is_noted(tasks: Tasks) -> None:
+    def merge() -> None:
+        write("result")
+        sh(Path(), "rm chunk*")
+
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("split", write, *(f"chunk{number}" for number in range(20)))
+        ctx.step("merge", merge)
+        ctx.wait_approval("continue")
+
+    task = tasks.start(handler)
+    move_to_new_disk()
+
+    assert "have written 'result', which" in error_of(tasks.approve(task))
 
 
 @pytest.mark.parametrize("where", ["step", "handler", "failed attempt", "failed run"])
