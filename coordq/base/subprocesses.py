@@ -35,6 +35,7 @@ from coordq.base import clock, settings
 from coordq.base.handler_state import (
     claims_of_caller,
     current_owner,
+    current_workspace,
     inherit_variables,
     inherited_variables,
     is_from_plain_thread,
@@ -550,4 +551,5 @@ def _submit(submit: Callable[..., Any], pool: Any, fn: Any, /, *args: Any, **kwa
             for token in tokens:
                 token.var.reset(token)
 
-    return submit(pool, run_job)
+    workspace = current_workspace.get()
+    return submit(pool, workspace.track_job(run_job) if workspace else run_job)

@@ -68,10 +68,10 @@ def _held(client: Client, total: int) -> Iterator[CheckFinding]:
         error = first.error or {}
         amount = ("at least " if page.cursor else "") + pluralize(len(tasks), "held task")
         release = f" (release {error['release']})" if "release" in error else ""
+        advice = "See" if error.get("code") == "files-missing" else "Roll the deploy back, or see"
         message = (
             f"the handler {name} has {amount}, such as {first.id}{release}: "
-            f"{one_line(str(error.get('problem')))}. Roll the deploy back, or see "
-            f"`coordq why {first.id}`"
+            f"{one_line(str(error.get('problem')))}. {advice} `coordq why {first.id}`"
         )
         found = finding("tasks", "warn", message, task=name, id=first.id, held=len(tasks))
         found = found.with_title(pluralize(total, "held task"))

@@ -115,9 +115,11 @@ def resume(ctx: Context, claim: Claim, answer: WaitAnswer) -> bool:
 
 
 async def close_writer(ctx: Context, *, may_write: bool) -> None:
-    """Sends a run's remaining buffered chunks, or discards them if `may_write` is false."""
+    """Sends a run's remaining chunks and notes, or discards them if `may_write` is false."""
     if ctx._run is not None:
-        await ctx._run.writer.close(may_write=may_write)
+        # `finally` blocks, and steps that were interrupted, may have removed files.
+        has_removed_files = ctx._run.written_files.note_removals()
+        await ctx._run.writer.close(may_write=may_write, sends_entries=has_removed_files)
 
 
 async def settle_step_limits(ctx: Context) -> None:
@@ -169,7 +171,6 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     await run.scope.finish()
     if run.ended_by is not None or run.is_stopped:
         return
-    await run.written_files.forget_removed()
     if not is_final(error):
         run.clean_up.end()
         run.inner_clean_ups.end_all(run.scope)

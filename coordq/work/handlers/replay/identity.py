@@ -22,9 +22,7 @@ current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 """The `StepCall` inside which the caller runs, or None."""
 current_section: Final[ContextVar[Any]] = ContextVar("coordq_section", default=None)
 """The innermost `Section` inside which the caller runs, or None."""
-current_workspace: Final[ContextVar[Any]] = ContextVar("coordq_workspace", default=None)
-"""The `Workspace` in whose block the caller runs or was started, or None."""
-inherited_variables.extend([current_step, current_section, current_workspace])
+inherited_variables.extend([current_step, current_section])
 caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
 """Whether the methods of `ctx` return coroutines, if `integrations/bridge.py` has decided that."""
 open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()

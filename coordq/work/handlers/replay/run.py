@@ -17,6 +17,7 @@ from weakref import WeakSet
 from pydantic_core import to_json
 
 from coordq.base import clock
+from coordq.base.handler_state import current_workspace
 from coordq.base.json_fields import read_json
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import PayloadTooLarge
@@ -26,7 +27,6 @@ from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.files.written_files import WrittenFiles
 from coordq.work.handlers.replay.identity import (
     current_section,
-    current_workspace,
     framework_call,
     running_task,
 )
@@ -160,10 +160,10 @@ class DurableRun:
     @property
     def workspace_of_caller(self) -> Workspace | None:
         """The workspace that the caller uses. It is closed if the caller has outlived its block."""
-        inherited: Workspace | None = current_workspace.get()
+        inherited = current_workspace.get()
         if inherited is not None and inherited.run is self:
             return inherited
-        return self.workspace if self.workspace and self.workspace.is_open else None
+        return self.workspace if self.workspace and self.workspace.serves_outsiders else None
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""
@@ -231,7 +231,7 @@ class DurableRun:
             await self.order.catch_up(call)
         if self.scope.is_closed:
             return
-        await self.written_files.forget_removed()
+        await self.written_files.store_removals()
         while self._unconfirmed_patches:
             # An earlier run got True from `ctx.patched`, but this run has not made that call,
             # perhaps because the deploy was rolled back. This run is therefore taking the old path.

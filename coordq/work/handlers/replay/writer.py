@@ -201,14 +201,17 @@ class RunWriter:
             if self._stored_chunk_count < wanted_count:
                 await self._send_chunks()
 
-    async def close(self, *, may_write: bool) -> None:
-        """Sends the remaining chunks of a finished run, unless `may_write` is false."""
+    async def close(self, *, may_write: bool, sends_entries: bool = False) -> None:
+        """Sends the remaining chunks of a finished run, unless `may_write` is false.
+
+        With `sends_entries`, the remaining entries are sent too.
+        """
         self._background.cancel()
-        if not self._chunks or not may_write:
+        if not (self._chunks or sends_entries) or not may_write:
             return
         # Write from a separate asyncio task. A write that finds the claim lost cancels the asyncio
         # task that made it, and our caller must not be cancelled.
-        self._background.start(self._try_flush_chunks())
+        self._background.start(self._try_to(self.flush if sends_entries else self.flush_chunks))
         await self._background.wait()
         if self._chunk_error:
             _log.error("task %s: its last chunks are lost: %s", self._claim.id, self._chunk_error)
@@ -216,13 +219,13 @@ class RunWriter:
     async def _send_in_batches(self) -> None:
         while self._chunks:
             await self._backend.wait_for_chunk_batch()
-            await self._try_flush_chunks()
+            await self._try_to(self.flush_chunks)
             if self._chunk_error:
                 return  # the next write tries again, and raises the error in the handler
 
-    async def _try_flush_chunks(self) -> None:
+    async def _try_to(self, flush: Callable[[], Awaitable[None]]) -> None:
         try:
-            await self.flush_chunks()
+            await flush()
         except CoordqError as error:
             self._chunk_error = error
 

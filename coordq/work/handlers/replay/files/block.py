@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from coordq.base.handler_state import current_workspace
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.files.workspace import STEP_KEY, Workspace
 from coordq.work.handlers.replay.files.written_files import install_audit_hook
-from coordq.work.handlers.replay.identity import current_workspace
 from coordq.work.tasks.workspaces.private_folder import workspace_path
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import CoordqError, InvalidInput, PayloadTooLarge
 from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, ChangeSet, Entry, step_name
 from coordq.work.tasks.workspaces import private_folder
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 STEP_KEY: Final = "<workspace>"
 """The start of the keys of the steps that a workspace adds to the journal."""
+_WAIT_KEY: Final = f"{STEP_KEY} wait"
 POLL_S: Final = 0.05
 LOCK_TRIES: Final = 20
 SNOOZE_S: Final = 2.0
@@ -66,6 +68,9 @@ class Workspace:
         self.may_chdir = may_chdir
         self.is_open = False
         self.log = log
+        self._is_of_dependency = run.main_thread is None and running_task() is None
+        self._before_waits: list[Entry] = []
+        """The entries that earlier runs of this block have stored before waits, until restored."""
         self._thread = ThreadPoolExecutor(1, "coordq-workspace")
         """Does all work on the disk in order, so that the folder is never removed during a scan."""
         self._descriptor: int | None = None
@@ -86,14 +91,28 @@ class Workspace:
         """The IDs of the running steps and sections that may change files."""
         self._unfinished: set[str] = set()
         """The steps and sections without an outcome, whose writes may be in the next change set."""
+        self._jobs: dict[object, str] = {}
+        """The running jobs of thread pools, such as `asyncio.to_thread`, with their steps' IDs."""
         self._partly_stored: set[str] = set()
         """The steps and sections whose writes may be in a change set that this run has stored."""
+
+    @property
+    def serves_outsiders(self) -> bool:
+        """Whether the steps of code that was not started inside the block use the workspace too.
+
+        Such a step must not end the starting point, which the block may still be filling with
+        secrets. But if a dependency has opened the block, all of the handler's code is outside.
+        """
+        return self.is_open and (self._has_starting_point or self._is_of_dependency)
 
     # -- Opening and closing -----------------------------------------------------------------------
 
     async def open(self, exclude: Sequence[str]) -> None:
         """Creates the empty folder, or postpones the task if an earlier run still uses it."""
         self.run.workspace = self
+        opened_at = self.run.cancellation.replayed_until
+        stored = _stored_before_waits(self.run)
+        self._before_waits = [entry for entry in stored if entry.number > opened_at]
         try:
             with self._failing_the_run("The workspace cannot be created"):
                 self.is_open = await self._in_thread(self._create, exclude)
@@ -136,10 +155,30 @@ class Workspace:
         else:
             await asyncio.shield(asyncio.wrap_future(self._start_removal()))
 
+    def track_job(self, job: Callable[[], T]) -> Callable[[], T]:
+        """Wraps a job for a thread pool, so that it keeps the folder even if its step is cancelled.
+
+        Any thread may call this.
+        """
+        owner = self.run.enclosing
+        if owner is None:
+            return job
+        step_id = owner.id
+
+        def tracked() -> T:
+            self._jobs[tracked] = step_id
+            try:
+                return job()
+            finally:
+                self._jobs.pop(tracked, None)
+
+        return tracked
+
     def _is_in_use(self) -> bool:
         # The thread of a step that has timed out or was cancelled may still write files.
         has_thread = any(step.workspace is self for step in self.run.steps.in_threads.copy())
-        return has_thread or (bool(self._running) and not self.run.has_released_data)
+        has_step = bool(self._running) and not self.run.has_released_data
+        return has_thread or has_step or bool(self._jobs)
 
     def _remove_when_unused(self) -> None:
         while self._is_in_use():
@@ -148,6 +187,7 @@ class Workspace:
 
     def _start_removal(self) -> Future[None]:
         def remove() -> None:
+            vars(self).pop("_folder", None)  # Copies of the context variables may keep this object.
             if self._descriptor is not None:
                 private_folder.remove(self.path.parent, self._descriptor)
 
@@ -166,7 +206,8 @@ class Workspace:
                 "has ended. Wait inside the block for the threads and asyncio tasks that it starts."
             )
             raise mark_final(error)
-        if not changes_files:
+        # The last record of a section has the ID of the section, which is already prepared.
+        if not changes_files or step_id in self._running:
             await self._restore([])
             return
         if not self._running:
@@ -208,14 +249,18 @@ class Workspace:
             await step.scope.order.settle()
             await self._add_changes(entry)
         self._unfinished.discard(step.id)
+        for job, step_id in self._jobs.copy().items():
+            # What a successful step leaves running is background work, which may never end.
+            if step_id == step.id and entry.status == SUCCEEDED:
+                self._jobs.pop(job, None)
 
-    async def before_wait(self, wait: DurableCall) -> None:
-        """Stores the changes since the last step, because a new wait removes the folder."""
-        if await self.restore_wait(wait) or not self.is_open or not self._has_starting_point:
+    async def before_suspension(self) -> None:
+        """Stores the changes since the last step, because the folder is about to be removed."""
+        # A running section is waiting too, and writes its files again after the wait.
+        if not self.is_open or not self._has_starting_point or self._running:
             return
-        if self._running or wait.section_id:
-            return  # Running steps store the changes, and a section starts again after its wait.
-        entry = Entry(STEP, f"{STEP_KEY} {wait.id}", SUCCEEDED, optional=True)
+        occurrence = len(_stored_before_waits(self.run)) + 1
+        entry = Entry(STEP, f"{_WAIT_KEY}#{occurrence}", SUCCEEDED, optional=True)
         entry.ended_ms = clock.redis_now_ms()
         async with self._outcome_lock:
             await self._add_changes(entry)
@@ -262,17 +307,17 @@ class Workspace:
 
     # -- Restoring changes -------------------------------------------------------------------------
 
-    async def restore(self, outcome: Entry) -> None:
-        """Gives the folder the files that it had when a replayed step ended."""
-        if self.is_open:
-            await self._restore(outcome.change_set_ids)
+    async def restore(self, outcome: Entry | None) -> None:
+        """Gives the folder the files that it had when a replayed step or wait ended.
 
-    async def restore_wait(self, wait: DurableCall) -> bool:
-        """Applies what an earlier run has stored before a wait. Returns whether there is any."""
-        stored = self.run.journal.outcomes.get(f"{STEP} {STEP_KEY} {wait.id}")
-        if stored is not None:
-            await self.restore(stored)
-        return stored is not None
+        Pass None for a new step or wait. It gets all changes that were stored before earlier waits.
+        """
+        if not self.is_open:
+            return
+        while self._before_waits and (not outcome or self._before_waits[0].number < outcome.number):
+            await self._restore(self._before_waits.pop(0).change_set_ids)
+        if outcome and outcome.kind == STEP:
+            await self._restore(outcome.change_set_ids)
 
     async def _restore_partial_files(self, step_id: str) -> None:
         """Applies the change sets in which parallel steps have stored this step's partial files.
@@ -344,6 +389,10 @@ class Workspace:
             self._error = mark_final(error) if is_final else error
             self.run.fail(error)
             raise error from None
+
+
+def _stored_before_waits(run: DurableRun) -> list[Entry]:
+    return [one for one in run.journal.outcomes.values() if one.id.startswith(f"{_WAIT_KEY}#")]
 
 
 def _too_large(subject: str, sizes: dict[str, int], limit: str) -> PayloadTooLarge:

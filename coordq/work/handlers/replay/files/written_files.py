@@ -16,11 +16,11 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.handler_state import inherit_variables
+from coordq.base.handler_state import current_workspace, inherit_variables
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.identity import current_section, current_step, current_workspace
+from coordq.work.handlers.replay.identity import current_section, current_step
 from coordq.work.tasks.journal.model import HANDLED, Entry
 
 if TYPE_CHECKING:
@@ -93,6 +93,7 @@ class WrittenFiles:
 
     def add_to(self, outcome: Entry) -> None:
         """Lists the new files of a step or section in its outcome."""
+        self.note_removals()
         had_none = not self._noted
         for owner_id in list(self._opened):
             if not f"{owner_id}/".startswith(f"{outcome.id}/"):
@@ -108,13 +109,18 @@ class WrittenFiles:
                 "is not stored. Look for a relative path, or one that is computed at import"
             )
 
-    async def forget_removed(self) -> None:
-        """Stores that the task has removed or renamed some of its noted files, if it has."""
+    def note_removals(self) -> bool:
+        """Adds an entry if the task has removed or renamed noted files. Returns whether it has."""
         removed = [path for path in self._noted if not self._exists(path)]
         if removed:
             self._noted = [path for path in self._noted if path not in removed]
             # Older releases reject unknown kinds of entries, but ignore an empty `handled` entry.
             self._run.writer.add(Entry(HANDLED, body=b"{}", removed_files=removed))
+        return bool(removed)
+
+    async def store_removals(self) -> None:
+        """Like `note_removals`, but also waits until the entry is stored."""
+        if self.note_removals():
             await self._run.writer.flush()
 
     def _exists(self, path: str) -> bool:

@@ -432,6 +432,7 @@ class Steps:
         step.task = asyncio.current_task()
         run.written_files.watch()
         if step.workspace is not None and not step.scope.is_closed:
+            await step.workspace.restore(None)
             await step.workspace.before_step(step.id, changes_files=step.options.changes_files)
         if step.scope.is_closed:
             raise await step.scope.unwind()
@@ -557,8 +558,6 @@ class Steps:
         if step.is_over_budget and step.cost:
             self._run.clean_up.has_overspent = True
         try:
-            if isinstance(result, bytes | Exception):
-                await self._run.written_files.forget_removed()
             outcome = await self._decide(step, result)
             if isinstance(outcome, StepRetry | JournalMismatch):
                 step.is_abandoned = True

@@ -261,6 +261,8 @@ class Suspension:
     async def _decide(self, call: WaitCall) -> None:
         scope = call.scope
         decision = await self._wait_until_idle(call)
+        if self._run.workspace is not None and not scope.is_closed:
+            await self._run.workspace.before_suspension()
         if scope.is_closed:
             raise await scope.unwind()
         is_leaving = any(other.handling or other.outer.errors for other in self._blocked)

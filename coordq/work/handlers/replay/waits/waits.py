@@ -188,8 +188,8 @@ class Waits:
             entry = await scope.replay(call, self._with_results if call.task_ids else None)
             if entry is None:
                 entry = await self._start(call)
-            elif workspace := self._run.workspace_of_caller:
-                await workspace.restore_wait(call)
+            elif workspace := self._run.workspace:
+                await workspace.restore(entry)
         except BaseException as error:
             scope.close(call, error)
             raise
@@ -210,8 +210,8 @@ class Waits:
 
     async def _start(self, call: WaitCall) -> Entry:
         await call.scope.start(call)
-        if workspace := self._run.workspace_of_caller:
-            await workspace.before_wait(call)
+        if workspace := self._run.workspace:
+            await workspace.restore(None)
         if earlier := self._run.order.replaced.get(call.name):
             self._replace_approval(call, earlier)
         while call.stored is None:

@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.handler_state import current_workspace
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
 
 T = TypeVar("T")
@@ -67,4 +68,6 @@ class _DefaultExecutor(ThreadPoolExecutor):
             except GeneratorExit as error:
                 raise RuntimeError(repr(error)) from error
 
-        return asyncio.run_coroutine_threadsafe(self._pool.call(guarded), self._loop)
+        workspace = current_workspace.get()
+        job = workspace.track_job(guarded) if workspace else guarded
+        return asyncio.run_coroutine_threadsafe(self._pool.call(job), self._loop)

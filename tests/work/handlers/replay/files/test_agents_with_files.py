@@ -168,6 +168,24 @@ def test_the_nodes_of_a_graph_keep_their_files(tasks: Tasks, *, is_async: bool) 
     assert "warning" not in str(tasks.client.tasks.logs(task.id))
 
 
+def test_a_subgraph_that_continues_after_an_approval_causes_no_warning(tasks: Tasks) -> None:
+    subgraph = graph_that_writes()
+    from langgraph.graph import START, StateGraph
+
+    from coordq.integrations.langchain import run_agent
+
+    graph = StateGraph(State).add_node("inner", subgraph).add_edge(START, "inner").compile()
+
+    def handler(ctx: SyncContext) -> None:
+        with ctx.workspace() as folder:
+            run_agent(graph, {"folder": str(folder)})
+
+    task = tasks.approve(tasks.start(handler))
+
+    assert tasks.stored_files(task)["plan"] == "before tool after "
+    assert "warning" not in str(tasks.client.tasks.logs(task.id))
+
+
 def test_a_graph_without_a_workspace_is_held_on_a_new_disk(tasks: Tasks) -> None:
     graph = graph_that_writes()
     from coordq.integrations.langchain import run_agent

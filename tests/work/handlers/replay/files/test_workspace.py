@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ import coordq
 from coordq import Context, SyncContext
 from coordq.errors import InvalidInput, InvalidOption, NotFound
 from coordq.integrations.any_agent import durable_tool
-from coordq.testing import FakeContext, check_replay
+from coordq.testing import FakeContext, check_replay, run_burst
 from tests.waiting import wait_until, wait_until_async
 from tests.work.handlers.replay.files.support import Tasks, Tree, append, error_of, sh, tree
 
@@ -343,6 +343,62 @@ def test_a_step_that_is_cut_off_beside_another_one_is_named_in_the_log(  # noqa:
     assert any(warning in line for line in tasks.client.tasks.logs(task.id))
 
 
+def test_branches_that_wait_in_parallel_keep_each_others_writes(tasks: Tasks) -> None:
+    async def handler(ctx: Context) -> str:
+        async def collect(name: str) -> None:
+            await ctx.wait_signal(name)
+            append(folder / "report", name)
+
+        async with ctx.workspace() as folder:
+            await ctx.step("plan", int)
+            append(folder / "report", "title")
+            await asyncio.gather(collect("slow"), collect("fast"))
+            return (folder / "report").read_text()
+
+    tasks.declare(handler)
+    handle = tasks.client.tasks.enqueue("job", {})
+    for name in ("fast", "slow"):
+        run_burst(tasks.client, tasks.agent)
+        assert tasks.client.tasks.signal(name) == 1
+
+    assert tasks.run(handle.id).result == "title fast slow "
+
+
+def test_a_step_outside_the_block_does_not_end_the_starting_point(tasks: Tasks) -> None:
+    async def handler(ctx: Context) -> None:
+        is_open, has_stepped = asyncio.Event(), asyncio.Event()
+
+        async def other() -> None:
+            await is_open.wait()
+            await ctx.step("other", int)
+            has_stepped.set()
+
+        async def build() -> None:
+            async with ctx.workspace() as folder:
+                is_open.set()
+                await has_stepped.wait()
+                append(folder / "secret", "token")
+                await ctx.step("write", append, folder / "file", "text")
+
+        await asyncio.gather(other(), build())
+
+    assert tasks.stored_files(tasks.start(handler)) == {"file": "text "}
+
+
+def folder_of_task(ctx: SyncContext) -> Iterator[Path]:
+    with ctx.workspace() as folder:
+        yield folder
+
+
+def test_a_dependency_may_open_the_workspace(tasks: Tasks) -> None:
+    def handler(ctx: SyncContext, folder: Path = coordq.Depends(folder_of_task)) -> str:  # noqa: B008 - a marker
+        ctx.step("write", append, folder / "file", "text")
+        ctx.wait_approval("continue")
+        return (folder / "file").read_text()
+
+    assert tasks.finish(handler) == "text "
+
+
 def test_a_tool_that_fails_after_a_parallel_step_is_named_in_the_log(tasks: Tasks) -> None:
     """The folder has no unstored changes then, so the tool could be retried within its run."""
 
@@ -398,12 +454,24 @@ def test_an_error_removes_the_folder_only_after_the_running_steps(tasks: Tasks) 
     assert attempts == [1, 2]
 
 
-def test_the_folder_stays_locked_while_a_timed_out_step_still_runs(tasks: Tasks) -> None:
-    may_end = threading.Event()
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_folder_stays_locked_while_a_cancelled_step_still_runs(
+    tasks: Tasks, *, is_async: bool
+) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
 
-    def handler(ctx: SyncContext) -> bool:
-        with ctx.workspace() as folder, contextlib.suppress(TimeoutError):
-            ctx.step.options(timeout=0.01, max_attempts=1)("hang", may_end.wait, 60)
+    def hang() -> None:
+        has_begun.set()
+        may_end.wait(60)
+
+    async def hang_in_thread() -> None:
+        await asyncio.to_thread(hang)
+
+    async def handler(ctx: Context) -> bool:
+        async with ctx.workspace() as folder:
+            step = asyncio.ensure_future(ctx.step("hang", hang_in_thread if is_async else hang))
+            await wait_until_async(has_begun.is_set)
+            step.cancel()
         exists = folder.exists()
         may_end.set()
         return exists

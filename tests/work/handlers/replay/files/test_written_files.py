@@ -188,6 +188,17 @@ def test_a_file_that_the_task_removes_later_no_longer_counts(tasks: Tasks, where
     tasks.finish(handler)
 
 
+def test_a_file_that_a_finally_block_removes_no_longer_counts(tasks: Tasks) -> None:
+    def handler(ctx: SyncContext) -> None:
+        try:
+            ctx.step("write", write, "scratch")
+            ctx.wait_approval("continue")
+        finally:
+            Path("scratch").unlink(missing_ok=True)
+
+    tasks.finish(handler)
+
+
 def test_a_file_counts_again_if_a_later_step_writes_it(tasks: Tasks) -> None:
     def handler(ctx: SyncContext) -> None:
         ctx.step("write", write, "report")
