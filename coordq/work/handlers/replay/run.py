@@ -25,11 +25,7 @@ from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.errors.cancellation import RunCancellation
 from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.files.written_files import WrittenFiles
-from coordq.work.handlers.replay.identity import (
-    current_section,
-    framework_call,
-    running_task,
-)
+from coordq.work.handlers.replay.identity import current_section, framework_call, running_task
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder

@@ -107,7 +107,5 @@ class WorkspaceBlock:
             advice = "Give all workers the same COORDQ_WORKSPACE_DIR or temporary folder"
             if run.dry_replay is None:
                 raise run.order.hold_for_files([path], problem, advice)
-            run.dry_replay.other_workspace = (
-                f"{problem}. Set COORDQ_WORKSPACE_DIR as on the workers"
-            )
+            run.dry_replay.other_workspace = f"{problem}. Set COORDQ_WORKSPACE_DIR to match"
         await self._workspace.open(self._exclude)

@@ -69,6 +69,7 @@ class Workspace:
         self.is_open = False
         self.log = log
         self._is_of_dependency = run.main_thread is None and running_task() is None
+        """Whether a sync dependency opens the block, in a thread that is not the handler's."""
         self._before_waits: list[Entry] = []
         """The entries that earlier runs of this block have stored before waits, until restored."""
         self._thread = ThreadPoolExecutor(1, "coordq-workspace")

@@ -135,11 +135,9 @@ def _relative_path(file: str | bytes, root: str) -> str | None:
     if is_temporary or not path.is_relative_to(root):
         return None
     relative = path.relative_to(root)
+    is_ignored = any(map(_IGNORED_NAME.fullmatch, relative.parts))
     # An entry's header cannot hold a name that is not valid UTF-8.
-    is_ignored = not str(relative).isprintable() or any(
-        map(_IGNORED_NAME.fullmatch, relative.parts)
-    )
-    return None if is_ignored else str(relative)
+    return str(relative) if str(relative).isprintable() and not is_ignored else None
 
 
 @cache

@@ -206,6 +206,7 @@ def sh(folder, command):
 @agent.task
 def job(ctx, last):
     with ctx.workspace() as folder:
+        sh(folder, "echo 0 > unchanged; chmod 0 unchanged")  # Reading it would fail.
         ctx.step("create", sh, folder, "mkdir a; echo 1 > a/f; touch a/old; chmod a-w a/f a")
         ctx.step("edit", sh, folder, "chmod u+w a a/f; echo 2 > a/f; rm a/old; chmod u-w a a/f")
         ctx.step("retried", lambda: 1 / (ctx.attempt - 1))
@@ -225,7 +226,7 @@ print([name for name in os.listdir("/tmp") if ctx.task_id in name])
 
 
 def test_read_only_folders_work_for_a_user_who_is_not_root() -> None:
-    """An unreadable folder fails the task, because saving never changes a mode."""
+    """An unchanged file is never read. An unreadable folder fails, since saving changes no mode."""
     environment = os.environ | {"COORDQ_WORKSPACE_DIR": "/tmp"}
     command = [sys.executable, "-c", READ_ONLY_FOLDERS]
 
