@@ -6,8 +6,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class SpecLike(Protocol):
@@ -43,6 +46,16 @@ class MessageLike(Protocol):
     def trace_headers(self) -> str: ...
     @property
     def clock(self) -> object: ...
+
+
+class WorkspaceLike(Protocol):
+    """The part of a task's `Workspace` that thread pools and `os.chdir` depend on."""
+
+    @property
+    def path(self) -> Path: ...
+    @property
+    def may_chdir(self) -> bool: ...
+    def track_job(self, job: Callable[[], T], /) -> Callable[[], T]: ...
 
 
 class CurrentClaim(Protocol):

@@ -22,9 +22,8 @@ from weakref import WeakKeyDictionary
 from coordq.errors import CoordqError
 
 if TYPE_CHECKING:
-    from coordq.base.claim_protocols import CurrentClaim, MessageLike
+    from coordq.base.claim_protocols import CurrentClaim, MessageLike, WorkspaceLike
     from coordq.base.subprocesses import SubprocessOwner
-    from coordq.work.handlers.replay.files.workspace import Workspace
 
 task_namespace: Final[ContextVar[str | None]] = ContextVar("task_namespace", default=None)
 """The namespace of the running task.
@@ -42,7 +41,7 @@ current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_su
 """The owner of any subprocess that the current task or step starts. See `subprocesses.py`."""
 thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
 """Maps each thread to the `SubprocessOwner` of the task or step that started the thread."""
-current_workspace: Final[ContextVar[Workspace | None]] = ContextVar("workspace", default=None)
+current_workspace: Final[ContextVar[WorkspaceLike | None]] = ContextVar("workspace", default=None)
 """The workspace in whose `ctx.workspace` block the caller runs or was started."""
 inherited_variables: Final[list[ContextVar[Any]]] = [current_workspace]
 """The context variables that a handler's threads inherit, even if they copy no context.

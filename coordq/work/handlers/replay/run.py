@@ -156,7 +156,7 @@ class DurableRun:
     @property
     def workspace_of_caller(self) -> Workspace | None:
         """The workspace that the caller uses. It is closed if the caller has outlived its block."""
-        inherited = current_workspace.get()
+        inherited = cast("Workspace | None", current_workspace.get())
         if inherited is not None and inherited.run is self:
             return inherited
         return self.workspace if self.workspace and self.workspace.serves_outsiders else None

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -38,6 +40,13 @@ def write(path: str, word: str) -> str:
     return "written"
 
 
+@contextmanager
+def own_event_loop() -> Iterator[None]:
+    """`run_sync` would keep a loop for its thread, which would end with a ResourceWarning."""
+    with asyncio.Runner():
+        yield
+
+
 def run_pydantic_ai(prompt: str) -> None:
     ai = pytest.importorskip("pydantic_ai")
     from coordq.integrations.pydantic_ai import CoordqDurability
@@ -68,7 +77,7 @@ def test_the_tools_of_each_adapter_keep_their_files(
     tasks: Tasks, provider: LocalProvider, run: Callable[[str], None]
 ) -> None:
     def handler(ctx: SyncContext) -> dict[str, str]:
-        with ctx.workspace() as folder:
+        with own_event_loop(), ctx.workspace() as folder:
             a, b, c = ({"path": str(folder / word), "word": word} for word in "abc")
             run(
                 script(
