@@ -97,16 +97,21 @@ def test_a_drained_redis_accepts_new_tasks(server: Server, client: coordq.Client
                 client.tasks.enqueue_many([("mail", {"text": "x" * 60})] * 100)
         return client.queues.get("default").backlog
 
+    def is_drained() -> bool:
+        queue = client.queues.get("default")
+        return queue.backlog == queue.running == 0
+
     with InProcessWorker(client, agent, concurrency=200):
         client.tasks.run("echo", timeout=60)  # loads the scripts
         client.queues.pause("default")
         server.config(maxmemory=str(used_bytes(client) + 1_500_000))
         backlog = fill_up()
         client.queues.resume("default")
-        wait_until(lambda: client.queues.get("default").backlog == 0)
+        wait_until(is_drained)
 
-    # The events and the markers of the first tasks still take a part of the room.
-    wait_until(lambda: fill_up() > backlog / 4, within=40)
+    # The events and the markers of the first tasks still take up to five sixths of the room,
+    # depending on how long the drain took. If the results stayed, no new task would fit.
+    wait_until(lambda: fill_up() > backlog / 10, within=40)
 
 
 def test_only_results_of_none_that_nobody_needs_expire_early(
