@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Protocol, TypeVar
 
 T = TypeVar("T")
@@ -49,12 +48,8 @@ class MessageLike(Protocol):
 
 
 class WorkspaceLike(Protocol):
-    """The part of a task's `Workspace` that thread pools and `os.chdir` depend on."""
+    """The part of a task's `Workspace` that thread pools depend on."""
 
-    @property
-    def path(self) -> Path: ...
-    @property
-    def may_chdir(self) -> bool: ...
     def track_job(self, job: Callable[[], T], /) -> Callable[[], T]: ...
 
 

@@ -14,7 +14,7 @@ import tempfile
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordq.base.handler_state import current_workspace, inherit_variables
 from coordq.base.wording import join_names
@@ -24,6 +24,7 @@ from coordq.work.handlers.replay.identity import current_section, current_step
 from coordq.work.tasks.journal.model import HANDLED, Entry
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.replay.files.workspace import Workspace
     from coordq.work.handlers.replay.run import DurableRun
 
 NOTED_MAX: Final = 20
@@ -170,7 +171,7 @@ def _on_open_for_writing(file: str | bytes | int) -> None:
 def _on_chdir(folder: str | bytes | int) -> None:
     """Rejects a change into the workspace, where the process's other tasks would then write too."""
     inherit_variables()
-    workspace = current_workspace.get()
+    workspace = cast("Workspace | None", current_workspace.get())
     if workspace is None or workspace.may_chdir or isinstance(folder, int):
         return
     if Path(os.path.realpath(os.fsdecode(folder))).is_relative_to(workspace.path):
