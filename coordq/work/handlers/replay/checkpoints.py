@@ -60,7 +60,7 @@ class Checkpoints:
         self._state_digest = "" if state is None else digest(state)
 
     @property
-    def read_state_digest(self) -> str:
+    def state_digest_if_read(self) -> str:
         """A hash of the checkpoint's state, or "" if the handler has not read one."""
         return self._state_digest if self.state_was_read else ""
 
@@ -86,7 +86,7 @@ class Checkpoints:
             since = inside.effect_id
         else:
             published = self._published
-            since = self.read_state_digest
+            since = self.state_digest_if_read
         published[topic, since] = digest(published.get((topic, since), since), content)
         return published[topic, since]
 

@@ -159,7 +159,7 @@ class DurableRun:
         inherited = cast("Workspace | None", current_workspace.get())
         if inherited is not None and inherited.run is self:
             return inherited
-        return self.workspace if self.workspace and self.workspace.serves_outsiders else None
+        return self.workspace if self.workspace and self.workspace.includes_outside_steps else None
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""

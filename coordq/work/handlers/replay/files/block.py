@@ -92,7 +92,7 @@ class WorkspaceBlock:
     def _record(self, key: str, value: str | None = None) -> Any:
         """Stores a value as a step. A replay gets the earlier value instead."""
         # A handler that continues from a checkpoint may have skipped earlier blocks.
-        key = f"{key} {self._workspace.run.checkpoints.read_state_digest}".strip()
+        key = f"{key} {self._workspace.run.checkpoints.state_digest_if_read}".strip()
         return self._ctx.step._with(max_attempts=1, is_record=True)(key, lambda: value)
 
     async def _open(self, stored_path: str) -> None:
@@ -107,5 +107,5 @@ class WorkspaceBlock:
             advice = "Give all workers the same COORDQ_WORKSPACE_DIR or temporary folder"
             if run.dry_replay is None:
                 raise run.order.hold_for_files([path], problem, advice)
-            run.dry_replay.other_workspace = f"{problem}. Set COORDQ_WORKSPACE_DIR to match"
+            run.dry_replay.workspace_mismatch = f"{problem}. Set COORDQ_WORKSPACE_DIR to match"
         await self._workspace.open(self._exclude)

@@ -68,7 +68,7 @@ class Workspace:
         self.may_chdir = may_chdir
         self.is_open = False
         self.log = log
-        self._is_of_dependency = run.main_thread is None and running_task() is None
+        self._is_opened_by_dependency = run.main_thread is None and running_task() is None
         """Whether a sync dependency opens the block, in a thread that is not the handler's."""
         self._before_waits: list[Entry] = []
         """The entries that earlier runs of this block have stored before waits, until restored."""
@@ -98,13 +98,13 @@ class Workspace:
         """The steps and sections whose writes may be in a change set that this run has stored."""
 
     @property
-    def serves_outsiders(self) -> bool:
+    def includes_outside_steps(self) -> bool:
         """Whether the steps of code that was not started inside the block use the workspace too.
 
         Such a step must not end the starting point, which the block may still be filling with
         secrets. But if a dependency has opened the block, all of the handler's code is outside.
         """
-        return self.is_open and (self._has_starting_point or self._is_of_dependency)
+        return self.is_open and (self._has_starting_point or self._is_opened_by_dependency)
 
     # -- Opening and closing -----------------------------------------------------------------------
 
@@ -216,8 +216,7 @@ class Workspace:
         self._running.add(step_id)
         await self._restore_partial_files(step_id)
         self._unfinished.add(step_id)
-        with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
-            await self._in_thread(self._folder.mark_changed)
+        await self._scan_in_thread(Folder.mark_changed)
 
     def note_stopped(self, step_id: str) -> None:
         """Records that a step or section no longer runs. Any thread may call this."""
@@ -234,8 +233,7 @@ class Workspace:
         """Returns whether a failed attempt may have changed files."""
         if not step.options.changes_files:
             return False
-        with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
-            return bool(await self._in_thread(self._folder.scan)) or step.id in self._partly_stored
+        return bool(await self._scan_in_thread(Folder.scan)) or step.id in self._partly_stored
 
     async def add_changes(self, step: StepCall, entry: Entry) -> None:
         """Adds the folder's changes to a step's outcome, which the caller must store at once.
@@ -346,8 +344,7 @@ class Workspace:
         creates_folders = STEP_KEY in journal.may_be_missing
         async with self._changes_lock:
             if not self._has_starting_point:
-                with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
-                    await self._in_thread(lambda: self._folder.set_baseline(self._folder.scan()))
+                await self._scan_in_thread(lambda folder: folder.set_baseline(folder.scan()))
                 self._has_starting_point = True
             with self._failing_the_run("The files of the workspace cannot be restored"):
                 for change_set in journal.change_sets_for(change_set_ids, self._applied):
@@ -363,6 +360,10 @@ class Workspace:
         # Use an empty `contextvars` context, or the files would count as written by a step.
         job = contextvars.Context().run(self._thread.submit, function, *args)
         return asyncio.wrap_future(job)
+
+    async def _scan_in_thread(self, scan: Callable[[Folder], T]) -> T:
+        with self._failing_the_run("The workspace cannot be read", _EXCLUDE_IT):
+            return await self._in_thread(scan, self._folder)
 
     @contextmanager
     def _failing_the_run(

@@ -51,7 +51,7 @@ class DryReplay(DryRun):
         """
         self.new_proposal = ""
         """An approval that would be requested again because its proposal has changed."""
-        self.other_workspace = ""
+        self.workspace_mismatch = ""
         """How the workspace's path differs here, which may be the cause of a mismatch."""
 
     def note_refusal(self, operation: str) -> None:
@@ -64,7 +64,7 @@ class DryReplay(DryRun):
         This also works after the run has ended, because a slow thread of the handler may still
         reach a call that does not match.
         """
-        self.obstacle = self.obstacle or self.other_workspace
+        self.obstacle = self.obstacle or self.workspace_mismatch
         if not self.mismatch:
             self.mismatch = problem
             self.misses_open_wait = is_of_open_wait
