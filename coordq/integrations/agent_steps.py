@@ -9,12 +9,14 @@ from __future__ import annotations
 import dataclasses
 import logging
 import pkgutil
+import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from http import HTTPStatus
+from importlib import metadata
 from typing import Any, Final
 
 from pydantic import BaseModel
@@ -72,6 +74,27 @@ def unsupported(what: str, advice: str, *, has_alternative: bool = False) -> Exc
     """
     message = f"{what} is not supported for a durable agent. {advice}."
     return refuse_agent(f"{message} {ALTERNATIVE}" if has_alternative else message, what=what)
+
+
+def require_release(package: str, lowest: str) -> None:
+    """Raises ImportError if the installed framework is older than its adapter supports.
+
+    The extra has the same bound, but an application that already has its framework often installs
+    coordq without the extra. An older release may import well, and then behave differently.
+    """
+    try:
+        installed = metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return  # The adapter's own imports report that.
+    if _release_numbers(installed) < _release_numbers(lowest):
+        raise ImportError(
+            f"This adapter needs {package} {lowest} or newer, but {installed} is installed: "
+            f"pip install '{package}>={lowest}'. {ALTERNATIVE}"
+        )
+
+
+def _release_numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def require_private_names(package: str, *names: str) -> None:

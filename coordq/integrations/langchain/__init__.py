@@ -1,5 +1,8 @@
 """Runs LangGraph's graphs and LangChain's agents durably. Needs the extra `langchain`."""
 
+from coordq.integrations.agent_steps import require_release
+
+require_release("langchain", "1.7.1")
 try:
     from coordq.integrations.langchain.runner import arun_agent, run_agent
 except ImportError as missing:

@@ -1,5 +1,8 @@
 """Runs agents of the OpenAI Agents SDK in steps. Needs `pip install 'coordq[openai-agents]'`."""
 
+from coordq.integrations.agent_steps import require_release
+
+require_release("openai-agents", "0.30")
 try:
     # Import this first, so that a missing private name gives a helpful error.
     from coordq.integrations.openai_agents import private_names  # noqa: F401

@@ -1,5 +1,8 @@
 """Runs Pydantic AI agents in steps. Needs `pip install 'coordq[pydantic-ai]'`."""
 
+from coordq.integrations.agent_steps import require_release
+
+require_release("pydantic-ai-slim", "2.82")
 try:
     from coordq.integrations.pydantic_ai.capability import CoordqDurability
 except ImportError as missing:
