@@ -33,7 +33,10 @@ class _ImportHook:
 
         def exec_module(module: Any) -> None:
             original.exec_module(module)
-            self.callback(module)
+            # Python asks only the first hook for a module, so call the earlier hooks too.
+            for hook in reversed(sys.meta_path.copy()):
+                if isinstance(hook, _ImportHook) and hook.name == name:
+                    hook.callback(module)
 
         loader: Any = copy(original)  # Modules in a zip file share one loader, so patch a copy.
         loader.exec_module = exec_module
