@@ -120,6 +120,8 @@ nav:
   - Agents:
       - Calling models:
           - agents/steps.md
+          - agents/rules.md
+          - agents/rehearsal.md
           - agents/files.md
           - agents/rewind.md
           - agents/deploys.md

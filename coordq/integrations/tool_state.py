@@ -32,7 +32,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from coordq.base.wording import warn_once
 from coordq.errors import InvalidInput
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_steps import unsupported, warn
 from coordq.integrations.snapshots import (
     ContextSnapshot,
     Path,
@@ -46,6 +46,7 @@ from coordq.integrations.stored_values import TypedValues, excluded_fields
 from coordq.work.handlers.catalog_entry import module_of
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
+from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -75,6 +76,8 @@ class _PatchLog:
         Each value holds the patch under "changes", and the steps that were running under "steps".
         """
         self.applied: set[str] = set()
+        self.reported: set[str] = set()
+        """The fields whose changes cannot be stored, and that a warning has already named."""
         self.task_id = current_context().task_id
         self.shared_ids = {id(root) for root in roots.values() if _was_in_other_run(root)}
         """The `id()` of each context object that other runs use too.
@@ -332,6 +335,9 @@ class ToolChanges:
                     patch.append(self._values.dump([action, list(path), value]))
                 except (InvalidInput, RecursionError):
                     self._reject(path, value)
+                    continue
+                for observer in observers:
+                    observer.on_value_stored(find_at(log.roots, path[:-1]), path[-1], value)
             if patch and log.has_tool_without_step and not self._is_in_sub_agent:
                 raise unsupported(
                     f"Changing the context while {self._place} runs beside a non-durable tool",
@@ -368,8 +374,7 @@ class ToolChanges:
             "tool stored that field during the first attempt. Ignore this warning if the tool "
             "changes its context last, after any call that can be slow or fail"
         )
-        _log.warning("task %s: %s", self._log.task_id, warning)
-        current_context().log(f"warning: {warning}")
+        warn(current_context(), warning)
 
     def _apply_change(self, action: str, path: Path, value: Any) -> None:
         try:
@@ -404,6 +409,11 @@ class ToolChanges:
             if self._log.is_excluded(path):
                 warning = f"a replay loses changes in {_name_of(path[:2])} that have exclude=True"
                 warn_once(_log, warning)
+            elif (name := _name_of(path)) not in self._log.reported:
+                self._log.reported.add(name)
+                problem = f"{self._place} has changed {name}, which a replay cannot restore"
+                advice = "Keep plain data there, or begin the field's name with an underscore"
+                warn(current_context(), f"{problem}. {advice} if its value may be lost")
             return
         what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"
         advice = (

@@ -1,7 +1,8 @@
 """Copies the tested examples and the lists of the reference into the pages in docs/.
 
 A line with nothing but a link to a file in docs/examples is followed by the text of that file. A
-list stands between two comments, of which the first names it.
+list stands between two comments, of which the first names it. The page of rules is also copied into
+the package, as a skill for coding assistants.
 """
 
 from __future__ import annotations
@@ -21,6 +22,16 @@ LIST: Final = re.compile(
     r"(?P<begin><!-- scripts/generate writes the (?P<name>[\w ]+) here\. -->\n)"
     r"(?s:.*?)(?P<end><!-- The generated list ends here\. -->)"
 )
+SKILL: Final = ROOT / "coordq/.agents/skills/writing-coordq-handlers/SKILL.md"
+SKILL_HEADER: Final = """---
+name: writing-coordq-handlers
+description: The rules for coordq tasks that use steps, waits, durable_models or an agent adapter. \
+Use when writing, converting or reviewing such a task or its tools.
+---
+
+<!-- scripts/generate copies this file from the documentation's page of rules. -->
+
+"""
 LANGUAGES: Final = {
     ".py": "python",
     ".yml": "yaml",
@@ -58,6 +69,12 @@ def up_to_date(page: Path) -> str:
     return LIST.sub(generated_list, EXAMPLE.sub(example, page.read_text()))
 
 
+def skill() -> str:
+    """Returns the page of rules without its links, since the wheel has no other pages."""
+    rules, _, _further_reading = (DOCS / "agents/rules.md").read_text().rstrip().rpartition("\n\n")
+    return SKILL_HEADER + re.sub(r"\[([^]]+)\]\([^)]+\.md\)", r"\1", rules) + "\n"
+
+
 def generate() -> dict[Path, str]:
-    """Returns the text of each page."""
-    return {page: up_to_date(page) for page in sorted(DOCS.rglob("*.md"))}
+    """Returns the text of each page, and of the skill."""
+    return {page: up_to_date(page) for page in sorted(DOCS.rglob("*.md"))} | {SKILL: skill()}

@@ -233,11 +233,40 @@ def all_pages() -> dict[Path, str]:
     }
 
 
+def llms_txt() -> str:
+    """The index for language models (https://llmstxt.org), from the lists in docs/index.md.
+
+    Its links lead to the pages as Markdown, which `main` stages as text files in llms/.
+    """
+    index = (DOCS / "index.md").read_text()
+    summary = " ".join(index.split("\n\n")[1].split())
+    parts = [
+        f"# coordq\n\n> {summary}",
+        "Read [the rules](llms/agents/rules.txt) before you write a task with steps or an agent.",
+    ]
+    for section in re.split(r"^## ", index, flags=re.MULTILINE):
+        if pages := re.findall(r"^(?:-|\d+\.) (\[[^]]+])\(([\w/-]+)\.md\)$", section, re.MULTILINE):
+            links = "\n".join(f"- {title}(llms/{path}.txt)" for title, path in pages)
+            parts.append(f"## {section.splitlines()[0]}\n\n{links}")
+    return "\n\n".join(parts) + "\n"
+
+
+def files_for_models() -> dict[Path, str]:
+    """llms.txt, and the Markdown of each page. The site would turn a file `*.md` into HTML."""
+    pages = {
+        Path("llms", page.relative_to(DOCS)).with_suffix(".txt"): LINK.sub(
+            lambda link: re.sub(r"\.md$", ".txt", link[0]), page.read_text()
+        )
+        for page in DOCS.rglob("*.md")
+    }
+    return pages | {Path("llms.txt"): llms_txt()}
+
+
 def main() -> None:
     """Replaces what an earlier run wrote."""
     shutil.rmtree(STAGE, ignore_errors=True)
     shutil.copytree(IMAGES, STAGE / IMAGES.name)
-    for page, text in all_pages().items():
+    for page, text in (all_pages() | files_for_models()).items():
         (STAGE / page).parent.mkdir(parents=True, exist_ok=True)
         (STAGE / page).write_text(text)
 

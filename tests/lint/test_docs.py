@@ -13,7 +13,8 @@ import pytest
 import coordq
 from coordq.base import features
 from coordq.base.settings import SETTINGS
-from site_build.stage_docs import all_pages
+from generators.docs import SKILL
+from site_build.stage_docs import all_pages, files_for_models
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("coordq", "docs", "lua", "scripts", "tests", "workers")
@@ -77,6 +78,22 @@ def test_the_chart_and_the_table_of_peers_are_from_the_same_run() -> None:
 
 def test_the_readme_is_short() -> None:
     assert len(README.split()) <= 1200
+
+
+def test_the_rules_of_a_handler_fit_on_one_page() -> None:
+    """Each rule has a wrong and a right example."""
+    page = (ROOT / "docs/agents/rules.md").read_text()
+
+    assert len(page.split()) <= 800
+    assert all("# wrong" in rule and "# right" in rule for rule in page.split("\n## ")[1:])
+
+
+def test_the_index_for_language_models_leads_to_pages() -> None:
+    files = files_for_models()
+    linked = set(map(Path, re.findall(r"\]\(([^)]+)\)", files[Path("llms.txt")])))
+
+    assert Path("llms/agents/rehearsal.txt") in linked
+    assert linked <= files.keys()
 
 
 MEASUREMENT = re.compile(
@@ -184,7 +201,7 @@ def test_every_page_can_be_reached() -> None:
             pages = [one / "README.md" if one.is_dir() else one for one in found]
             ahead += [page for page in pages if page.suffix == ".md"]
 
-    assert set(DOCUMENTS) - reached == set()
+    assert set(DOCUMENTS) - reached == {SKILL}  # It is a copy of a page.
 
 
 def test_every_page_is_in_the_navigation() -> None:

@@ -30,6 +30,9 @@ ALLOWED = {
     "work/handlers/agent.py": "the local names that the type hints of a nested handler use",
     "work/worker/preload/inherited.py": "the connections and event loops that a fork has inherited",
     "__init__.py": "the caller of `dir(coordq)`",
+    "testing/rehearsal/call_stack.py": "the line of the application that a rehearsal reports",
+    "testing/rehearsal/references.py": "the variables that a line of the application uses",
+    "testing/rehearsal/state.py": "the line that `sys.monitoring` reports",
 }
 
 
@@ -58,4 +61,6 @@ def test_no_module_reads_bytecode_or_installs_a_hook() -> None:
     """An audit hook or a trace function slows down all of the user's code."""
     calls_greenlet_settrace = {"engine/sync_loop_runner.py"}  # which sees only switches
     notes_written_files = {"work/handlers/replay/files/written_files.py"}  # only once a step runs
-    assert modules_using(FORBIDDEN) == calls_greenlet_settrace | notes_written_files
+    runs_only_in_a_rehearsal = {"testing/rehearsal/watcher.py"}
+    expected = calls_greenlet_settrace | notes_written_files | runs_only_in_a_rehearsal
+    assert modules_using(FORBIDDEN) == expected

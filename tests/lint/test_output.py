@@ -18,6 +18,7 @@ STREAM = re.compile(r"sys\._*std(out|err)_*")
 STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_(lines|text)\(")
 ALLOWED = {
     "interfaces/cli/work/check_replay.py": {"sys.stderr"},  # for what handlers print
+    "interfaces/cli/work/rehearse.py": {"click.confirm", "click.prompt"},  # with escaped questions
     "interfaces/cli/views/console.py": {"rich.text.Text.assemble"},
     "interfaces/cli/shared_options.py": {"click.confirm"},  # with an escaped question
     "work/worker/child/containment/process_exit.py": {

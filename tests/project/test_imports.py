@@ -20,6 +20,7 @@ UNUSED_BY_WORKERS: Final = (
     "coordq.fleet.bus",
     "coordq.fleet.supervisor",
     "coordq.integrations",
+    "coordq.testing",
     "coordq.work.explain",
     "coordq.work.flows.calls",
     "coordq.work.schedules",

@@ -85,6 +85,11 @@ def test_the_wheel_carries_every_module(packed: set[str]) -> None:
     assert modules | {"coordq/py.typed"} <= packed
 
 
+def test_the_wheel_carries_the_skill(packed: set[str]) -> None:
+    """Setuptools leaves out hidden folders unless a pattern names them."""
+    assert "coordq/.agents/skills/writing-coordq-handlers/SKILL.md" in packed
+
+
 def test_the_wheel_brings_nothing_else(packed: set[str]) -> None:
     """No `workers`, `lua` or `tests` in site-packages, where they would clash with others."""
     tops = {name.split("/")[0] for name in packed}

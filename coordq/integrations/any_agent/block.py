@@ -179,8 +179,9 @@ class Block:
         mismatch.error = Refused(
             f"{problem}. The agent's conversation differs from the earlier run. Most likely a tool "
             f"without @durable_tool{which_tool} has returned another result, or "
-            "a message depends on the time, a random value or the order in which threads end. To "
-            "prevent this in new tasks, add the decorator, or compute the value in ctx.step. If a "
+            "a message depends on the time, a random value, the framework's own memory or the "
+            "order in which threads end. To prevent this in new tasks, add the decorator, compute "
+            "the value in ctx.step, or turn off that memory. If a "
             f"deploy has changed the messages, roll it back. `coordq resume {self.ctx.task_id}` "
             "lets the task continue, and asks the model again from here. The agent may then repeat "
             "the later steps with other arguments, although they have already run"

@@ -34,7 +34,7 @@ from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.stored_error import stored_message
+from coordq.work.tasks.stored_error import MESSAGE_MAX, stored_message
 
 _STORED_HEADERS: Final = ("content-type", "request-id", "x-request-id")
 _KEY_HEADERS: Final = ("authorization", "api-key", "x-api-key", "x-goog-api-key")
@@ -236,7 +236,8 @@ class _ModelStep:
         return answer
 
     def _warn_of_difference(self, consequence: str) -> None:
-        last_turn = stored_message(str(self.request.turns[-1]))[:_EXCERPT_MAX]
+        # Mask more than is shown, so that no secret is cut in two before it is masked.
+        last_turn = stored_message(str(self.request.turns[-1])[-MESSAGE_MAX:])[-_EXCERPT_MAX:]
         # Write only to the task's log, because the worker's log should not hold conversations.
         self.block.ctx.log(
             f"warning: a request differs from the earlier run. {consequence}. It ends: {last_turn}"

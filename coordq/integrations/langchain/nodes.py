@@ -37,6 +37,7 @@ from coordq.work.handlers.replay.errors.stored_exceptions import (
     loaded_class,
 )
 from coordq.work.handlers.replay.identity import Occurrences
+from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
@@ -303,6 +304,8 @@ class NodeRun:
             record = self._recording.dump(values, _NodeValues) | facts
             patches = {name: changes.add_patch() for name, changes in self._changes.items()}
             record |= {name: found for name, found in patches.items() if found}
+            for observer in observers:
+                observer.on_value_stored(None, None, [values, self.state])
             await store_record(self.ctx, END, record, with_files=True)
         except (CoordqError, RecursionError) as error:
             if getattr(error, "code", "result-not-json") not in _CANNOT_BE_STORED:

@@ -68,6 +68,9 @@ SECTIONS: Final[Sections] = {
             "work.dev", "Run Redis, a supervisor and a worker for development, with a live view."
         ),
         "doctor": CommandSpec("doctor", "Check the settings and the state of Redis and the fleet."),
+        "rehearse": CommandSpec(
+            "work.rehearse", "Run a task once, and report what a crash would do to it."
+        ),
         "check-replay": CommandSpec(
             "work.check_replay", "Check before a deploy that new code can replay unfinished tasks."
         ),

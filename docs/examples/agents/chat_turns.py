@@ -7,8 +7,9 @@ agent = coordq.Agent("assistant")
 
 
 def query(sql: str, *values: object) -> list[tuple[str]]:
+    # SQLite stands in for a database that all workers share.
     with closing(sqlite3.connect("chats.db")) as database, database:
-        return database.execute(sql, values).fetchall()
+        return database.execute(sql, values).fetchall()  # coordq: replay-safe
 
 
 @agent.task(limits=["chat:{tenant}:{chat_id}"], backoff=coordq.Backoff.fixed(0.2))

@@ -9,8 +9,9 @@ TURNS_PER_ROUND = 2  # about 50
 
 
 def query(sql: str, *values: object) -> list[tuple[str]]:
+    # SQLite stands in for a database that all workers share.
     with closing(sqlite3.connect("chats.db")) as database, database:
-        return database.execute(sql, values).fetchall()
+        return database.execute(sql, values).fetchall()  # coordq: replay-safe
 
 
 def ask_model(chat_id: int, message: str) -> str:

@@ -36,6 +36,8 @@ class DryReplay(DryRun):
     def __init__(self, open_waits: Sequence[Entry], *, has_redis: bool) -> None:
         super().__init__(has_redis=has_redis)
         self.open_waits = open_waits
+        self.runs_to_end = False
+        """Whether the handler also gets the last outcome. A rehearsal knows that this is safe."""
         self.is_complete = False
         """Whether the replay reached the end of the journal."""
         self.mismatch = ""
@@ -97,13 +99,14 @@ class DryReplay(DryRun):
 
         The handler then never receives that outcome.
         """
-        if self.run.order.first_unread() is None:
+        if self.run.order.first_unread() is None and not self.runs_to_end:
             await self._end()
 
     def after_checkpoint_was_read(self) -> None:
         """Ends the dry replay if the checkpoint lets the handler skip all remaining entries."""
         scope = self.run.scope
-        if self.run.order.first_unread() is None and not scope.open_calls:
+        is_at_end = self.run.order.first_unread() is None and not scope.open_calls
+        if is_at_end and not self.runs_to_end:
             raise self._close()
 
     async def _end(self) -> NoReturn:

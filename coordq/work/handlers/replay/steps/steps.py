@@ -34,6 +34,7 @@ from coordq.work.handlers.replay.errors.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
 from coordq.work.handlers.replay.identity import Occurrences, current_step
 from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.sections import END, Section
 from coordq.work.handlers.replay.steps.step_results import (
@@ -694,6 +695,8 @@ class Steps:
         if step.workspace is not None:
             await step.workspace.add_changes(step, outcome)
         self._run.written_files.add_to(outcome)
+        for observer in observers:
+            observer.on_step_stored(step)
         await step.scope.store(step, outcome)
 
     def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:

@@ -1,0 +1,324 @@
+"""`rehearse`: starts the application, answers its waits, and decides whether it may be replayed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq._sync.client import Client
+from coordq.base import clock, settings
+from coordq.base.wording import did_you_mean
+from coordq.connection import connect
+from coordq.errors import InvalidInput, NotFound, invalid_agent
+from coordq.testing.inline_timers import Timers
+from coordq.testing.rehearsal.channel import Channel
+from coordq.testing.rehearsal.model import ACCEPTING_COMMENT, Finding, Rehearsal
+from coordq.work.handlers.replay.waits.waits import Approval
+from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.model import Task, TaskState
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+
+POLL_S: Final = 0.05
+SKIPS_MAX: Final = 20
+"""How many sleeps and delays are skipped. Without a limit, a loop could pay for calls forever."""
+STALLED_AFTER_S: Final = 15.0
+"""How long the driver waits while no task runs, as when no loaded agent can run a child task."""
+EXIT_S: Final = 10.0
+_STOPPED: Final = "It stopped where a wait or a retry would have run a handler again."
+_STATE_UNCHECKED: Final = "State in the process was not checked, since that needs Python 3.12."
+
+
+def rehearse(
+    target: str | os.PathLike[str],
+    task: str,
+    args: Mapping[str, Any] | None = None,
+    /,
+    *,
+    approve: Callable[[ApprovalRequest], bool | Approval | None] | None = None,
+    signals: Iterable[tuple[str, Any]] = (),
+) -> Rehearsal:
+    """Runs a task once on a private Redis, and reports what a crash would do to it.
+
+        report = rehearse("app.py", "support", {"question": "Where is my order?"})
+        assert report.ok, report
+
+    The task and its children really run, with their model calls and tools. They run in a new
+    process, so the test's mocks do not apply to them, but its environment variables do. Sleeps and
+    delays are skipped. `coordq rehearse` makes the same checks.
+
+    Args:
+        target: The file, folder or module that defines the task, as for `coordq worker`.
+        task: The name of the task.
+        args: Its arguments, by name.
+        approve: Called with each approval request. It returns True to approve, False to reject, an
+            `Approval` to approve with a value, or None to leave the request open. The rehearsal
+            stops at a request that stays open, which by default all do.
+        signals: Pairs of a name and a value. Each is sent once, when a task waits for that name.
+            The rehearsal stops at a wait for any other signal.
+
+    Raises:
+        InvalidInput: The target cannot be loaded (`invalid-agent`).
+        NotFound: The target has no such task.
+    """
+    return run_rehearsal(os.fspath(target), task, args or {}, {}, Answers(approve, signals))
+
+
+class Answers:
+    """Answers the questions of a rehearsal with what the caller has supplied."""
+
+    HOW_TO_ANSWER = "Pass approve= or signals=."
+
+    def __init__(
+        self,
+        approve: Callable[[ApprovalRequest], bool | Approval | None] | None,
+        signals: Iterable[tuple[str, Any]],
+    ) -> None:
+        self.approve = approve or (lambda _: None)
+        self._signals = list(signals.items() if isinstance(signals, Mapping) else signals)
+
+    def take_signal(self, names: list[str]) -> tuple[str, Any] | None:
+        """Returns the name and value of a signal that a task waits for, or None."""
+        found = next((one for one in self._signals if one[0] in names), None)
+        if found is not None:
+            self._signals.remove(found)
+        return found
+
+    def allows_replay(self, connection: Finding) -> bool:
+        """Returns whether a replay may use a connection again whose protocol is unknown."""
+        return False
+
+
+def run_rehearsal(
+    target: str, task: str, args: Mapping[str, Any], options: Mapping[str, Any], answers: Answers
+) -> Rehearsal:
+    """Does the work of `rehearse`. `options` are those of `client.tasks.enqueue`."""
+    with (
+        tempfile.TemporaryDirectory(
+            prefix="coordq-rehearsal-", ignore_cleanup_errors=True
+        ) as folder,
+        settings.overridden(dict.fromkeys(settings.OTHER_SERVERS)),
+        connect(f"embedded://{folder}", namespace="rehearsal") as client,
+    ):
+        return _Driver(client, target, answers).run(task, args, options)
+
+
+class _Driver:
+    """One rehearsal."""
+
+    def __init__(self, client: Client, target: str, answers: Answers) -> None:
+        self._client = client
+        self._target = target
+        self._answers = answers
+        self._findings: dict[object, Finding] = {}
+        self._tasks_with_effects: set[str] = set()
+        self._may_repeat: dict[Finding, bool] = {}
+        """The user's decision about each unknown connection."""
+        self._signal_names: dict[str, list[str]] = {}
+        """The signals that each task waits for, by its ID."""
+        self._timers = Timers()
+        self._skips = 0
+        self._definitions: dict[str, tuple[str, int]] = {}
+        """The file and line of each task's handler, by the task's name."""
+
+    def run(self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]) -> Rehearsal:
+        """Runs the task and its replays."""
+        api = self._client.tasks
+        with self._process("serve") as channel:
+            self._wait_until_ready(channel, name)
+            task_id = api.enqueue(name, args, **options).id
+            unfinished = self._follow(channel)
+        tasks = [task for task in self._tasks() if not task.expired]
+        main = next((api.get(task.id) for task in tasks if task.id == task_id), None)
+        if main and main.state is TaskState.CANCELLED:
+            unfinished = "The task was cancelled."
+        elif main and main.state is TaskState.FAILED:
+            error = main.error or {}
+            unfinished = f"The task failed with {error.get('type')}: {error.get('message')}"
+        for task in tasks:
+            self._add_warnings_of(task)
+        unchecked = [] if sys.version_info >= (3, 12) else [_STATE_UNCHECKED]
+        if obstacle := self._reason_not_to_replay() or self._replay(tasks):
+            unchecked.append(f"The replay in a new process was not checked. {obstacle}")
+        faults = [finding for finding in self._findings.values() if finding.is_fault]
+        notes = [finding for finding in self._findings.values() if not finding.is_fault]
+        if obstacle and not faults:
+            unfinished = unfinished or "The task was not replayed."
+        return Rehearsal(faults, notes, unfinished, unchecked, main.result if main else None)
+
+    def _wait_until_ready(self, channel: Channel, name: str) -> None:
+        event, *values = self._receive(channel, None)
+        if event != "ready":
+            raise invalid_agent(f"cannot load {self._target!r}: its process has exited.")
+        (self._definitions,) = values
+        if name not in self._definitions:
+            hint = did_you_mean(name, self._definitions) or "."
+            raise NotFound(f"{self._target} has no task {name!r}{hint}")
+
+    def _add_warnings_of(self, task: Task) -> None:
+        for line in self._client.tasks.logs(task.id) if task.name in self._definitions else ():
+            if warning := line.partition("warning: ")[2]:
+                file, number = self._definitions[task.name]
+                self._add(task.id, Finding("other", file, number, f"{warning}.", is_fault=False))
+
+    def _follow(self, channel: Channel) -> str:
+        """Keeps the tasks going. Returns "" when all have ended, or else why they have not."""
+        versions: dict[str, int] = {}
+        changed_at = clock.monotonic()
+        while (event := self._receive(channel, POLL_S)) != ["closed"]:
+            if event == ["again"]:
+                if self._reason_not_to_replay():
+                    return _STOPPED
+                channel.send("continue")
+                continue
+            tasks = self._tasks()
+            states = {task.state for task in tasks}
+            # A list of tasks is not a snapshot, so act only if two lists in a row are the same.
+            previous, versions = versions, {task.id: task.version for task in tasks}
+            if versions != previous or TaskState.RUNNING in states:
+                changed_at = clock.monotonic()
+            elif all(state.ended for state in states):
+                return ""
+            elif TaskState.READY not in states or clock.monotonic() - changed_at > STALLED_AFTER_S:
+                if reason := self._end_a_wait([task for task in tasks if not task.state.ended]):
+                    return reason
+                versions = {}
+        return "The process that ran the task has exited."
+
+    def _end_a_wait(self, waiting: list[Task]) -> str:
+        """Answers an approval, sends a signal or skips a sleep. Returns why not, if it cannot."""
+        if self._reason_not_to_replay():
+            return _STOPPED
+        requests = self._client.tasks.approvals()
+        names = sorted({name for task in waiting for name in self._signal_names.get(task.id, ())})
+        if any(map(self._answer, requests)) or self._send_signal(names) or self._skip_time():
+            return ""
+        if requests or names:
+            missing = f"answered the approval {requests[0].key!r}" if requests else ""
+            missing = missing or f"sent the signal {names[0]!r}"
+            return f"Nobody {missing}. {self._answers.HOW_TO_ANSWER}"
+        if self._skips == SKIPS_MAX:
+            return f"It stopped after skipping {SKIPS_MAX} sleeps and delays."
+        stuck = min(waiting, key=lambda task: task.state != TaskState.READY)
+        return self._client.tasks.why(stuck.id)
+
+    def _skip_time(self) -> bool:
+        """Ends the next sleep or delay. Returns False if there is none, or enough were skipped."""
+        engine = self._client.engine
+        if self._skips == SKIPS_MAX or not self._timers.skip_to_next(engine, with_timeouts=False):
+            return False
+        self._skips += 1
+        engine.run(promote_due(0))  # The worker does not know that the timer has moved.
+        return True
+
+    def _answer(self, request: ApprovalRequest) -> bool:
+        """Approves or rejects a request. Returns False if the caller leaves it open."""
+        answer = self._answers.approve(request)
+        if answer is None:
+            return False
+        if answer:
+            given = asdict(answer) if isinstance(answer, Approval) else {}
+            self._client.tasks.approve(request.task_id, request=request.id, **given)
+        else:
+            self._client.tasks.reject(request.task_id, request=request.id)
+        return True
+
+    def _send_signal(self, names: list[str]) -> bool:
+        if found := self._answers.take_signal(names):
+            self._client.tasks.signal(*found, ttl=0)
+        return found is not None
+
+    def _reason_not_to_replay(self) -> str:
+        """Returns why no handler may run again, or "". It may ask the user."""
+        findings = list(self._findings.values())
+        if any(finding.kind == "effect" and finding.is_fault for finding in findings):
+            return "A replay would repeat an effect."
+        for finding in (one for one in findings if one.kind == "connection"):
+            if finding not in self._may_repeat:
+                self._may_repeat[finding] = self._answers.allows_replay(finding)
+            if not self._may_repeat[finding]:
+                advice = f"If that is safe, add `{ACCEPTING_COMMENT}` to the line"
+                return f"A replay would repeat the call at {finding.file}:{finding.line}. {advice}."
+        return ""
+
+    def _replay(self, tasks: list[Task]) -> str:
+        """Replays the tasks in a new process. Returns "", or why the check has not ended."""
+        states = TaskState.SUCCEEDED, TaskState.SUSPENDED
+        ids = [task.id for task in tasks if task.state in states]
+        if not ids:
+            return ""
+        with self._process("replay") as channel:
+            channel.send("tasks", [(one, one in self._tasks_with_effects) for one in ids])
+            return "" if self._receive(channel, None) == ["done"] else "Its process has exited."
+
+    def _receive(self, channel: Channel, timeout_s: float | None) -> list[Any]:
+        """Records findings and waits, and returns the first event of another kind."""
+        while True:
+            match channel.receive(timeout_s):
+                case ["finding", task_id, fields]:
+                    self._add(task_id, Finding(**fields))
+                case ["waits", task_id, waits]:
+                    self._signal_names[task_id] = [name for kind, name in waits if kind == "signal"]
+                    self._timers.sleeping.discard(task_id)
+                    if any(kind == "time" for kind, _ in waits):
+                        self._timers.sleeping.add(task_id)
+                case ["error", message, code]:
+                    raise InvalidInput(message, code=code)
+                case event:
+                    return event
+
+    def _add(self, task_id: str, finding: Finding) -> None:
+        if finding.kind == "effect":
+            self._tasks_with_effects.add(task_id)
+        # Report each line once. A line may have an effect for each of its callers.
+        detail = (
+            finding.message.partition(" outside a step")[0]
+            if finding.kind in {"effect", "other"}
+            else ""
+        )
+        key = finding.kind, finding.file, finding.line, detail
+        if key not in self._findings or (finding.is_fault and not self._findings[key].is_fault):
+            self._findings[key] = finding
+
+    def _tasks(self) -> list[Task]:
+        page = self._client.tasks.list(large_results=False)
+        tasks = list(page)
+        while page.cursor:
+            page = self._client.tasks.list(cursor=page.cursor, large_results=False)
+            tasks += page
+        return tasks
+
+    @contextmanager
+    def _process(self, mode: str) -> Iterator[Channel]:
+        """Starts `process.py`. At the end, also kills what the application has left running."""
+        ours, theirs = socket.socketpair()
+        channel = Channel(ours.detach())
+        module = "coordq.testing.rehearsal.process"
+        command = [sys.executable, "-P", "-m", module, mode, self._target, str(theirs.fileno())]
+        with theirs, settings.for_children(self._client.engine.address.as_settings()):
+            # The application's output goes to stderr, so that stdout has only the report.
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=2,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        try:
+            yield channel
+        finally:
+            channel.close()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(EXIT_S)
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()

@@ -1,0 +1,193 @@
+"""Finds the effects outside steps that a crash would repeat.
+
+A crash can also repeat a step that has not finished. So an effect is only a fault if something
+follows it: a step, a wait, a retry or another effect. An effect in a section, such as a node of a
+graph, is safe as soon as that section has finished.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.base.handler_state import submitters
+from coordq.testing.rehearsal.call_stack import CallStack, Place, shown_path
+from coordq.testing.rehearsal.clients import KNOWN_PACKAGES
+from coordq.testing.rehearsal.files import FileCheck
+from coordq.testing.rehearsal.model import FindingKind
+from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
+from coordq.work.handlers.replay.identity import current_step, running_task
+
+_READING_COMMAND: Final = re.compile(
+    r"\s*(\S*/)?(\S+ (--version|--help|-V)\s*$"
+    r"|git (-C \S+ )?(rev-parse|describe|status|log|diff|show|ls-files|config --get|remote -v)\b"
+    r"|(cat|cd|date|echo|grep|head|hostname|ls|pwd|rg|sleep|tail|true|uname|wc|which|whoami)\b)"
+)
+_SET_UP_COMMAND: Final = re.compile(
+    r"\s*(\S*/)?(git (-C \S+ )?(clone|init|checkout|fetch|config|add|commit|reset)"
+    r"|(npm|pip|uv) (ci|install|pip|sync|venv)|\S+ -m (pip|venv)|cp|mkdir|tar|unzip)\b"
+)
+"""Matches the commands that change only their folder. Each run has a new workspace for them."""
+_COMMAND_SEPARATOR: Final = re.compile(r"&&|[;|\n]+")
+_VARIABLES: Final = re.compile(r"""^\s*(\w+=("[^"]*"|'[^']*'|\S*)\s+)*""")
+"""Matches the environment variables at the start of a shell command."""
+_PACKAGES_WITH_HELPERS: Final = ("ctypes", "joblib", "mcp", "platform", "playwright", "uuid")
+"""The packages that start programs only to read from them, or to use them as servers."""
+EFFECT_CURE: Final = "Move the call into ctx.step or a tool."
+
+
+@dataclass(frozen=True)
+class _Effect:
+    """A call outside steps, which has not been followed by anything yet."""
+
+    kind: FindingKind
+    action: str
+    place: Place
+    section_id: str
+    checkpoint: object
+
+
+class EffectCheck:
+    """Collects the effects of each run.
+
+    Args:
+        before_effect: Called just before each effect. The replay uses it to prevent the effect.
+    """
+
+    def __init__(
+        self,
+        files: FileCheck,
+        before_effect: Callable[[WatchedRun, Place, str], None] | None = None,
+    ) -> None:
+        self._files = files
+        self._before_effect = before_effect
+        self._pending: dict[WatchedRun, list[_Effect]] = {}
+
+    # -- What the clients and the audit hook report ------------------------------------------------
+
+    def note_write(self, action: str, *, is_sql: bool = False) -> None:
+        """Notes a call that changes something elsewhere, such as "posts to slack.com"."""
+        run, stack = _caller_outside_steps()
+        # An MCP client posts to open its session. `note_unknown_call` gets the calls of tools.
+        if run and stack and not stack.library.startswith("mcp."):
+            self._add(run, stack, "effect", action, is_sql=is_sql)
+
+    def note_sqlite_write(self, path: str, action: str) -> None:
+        """Notes a change of an SQLite file. `action` is "" if the change is safe to repeat."""
+        self._files.note_write(path)
+        if action:
+            self._note_file_effect(path, action, is_sql=True)
+
+    def note_append(self, path: str) -> None:
+        """Notes that a file is opened for appending."""
+        self._note_file_effect(path, f"appends to {shown_path(path)}", is_sql=False)
+
+    def _note_file_effect(self, path: str, action: str, *, is_sql: bool) -> None:
+        run, stack = _caller_outside_steps()
+        if not run or not stack or self._files.is_safe_to_extend(run, path):
+            return
+        if stack.library:
+            message = f"{stack.library} {action} outside a step, probably for its own housekeeping."
+            run.report("other", run.place_of(stack), message, is_fault=False)
+        else:
+            self._add(run, stack, "effect", action, is_sql=is_sql)
+
+    def note_command(self, command: str, folder: str) -> None:
+        """Notes that a program or a shell command is started in a folder."""
+        run, stack = _caller_outside_steps()
+        if not run or not stack or stack.has_package(*_PACKAGES_WITH_HELPERS):
+            return
+        is_in_workspace = any(map(run.is_in_workspace, [folder, *command.split()]))
+        for part in _COMMAND_SEPARATOR.split(command):
+            only_reads = _READING_COMMAND.match(part) and not re.search(r"(?<!2)>", part)
+            is_set_up = is_in_workspace and _SET_UP_COMMAND.match(part)
+            if part.strip() and not only_reads and not is_set_up:
+                # Name only the program, because its arguments may be secret.
+                program = _VARIABLES.sub("", part).partition(" ")[0].rpartition("/")[2]
+                self._add(run, stack, "effect", f"runs the command {program!r}")
+                return
+
+    def note_sent_data(self, peer: object) -> None:
+        """Notes that data is sent through a socket. A pair of sockets has no `peer`."""
+        if peer:
+            address = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else peer
+            self.note_unknown_call(f"sends data to {address}", unless_in=KNOWN_PACKAGES)
+
+    def note_unknown_call(self, action: str, *, unless_in: tuple[str, ...] = ()) -> None:
+        """Notes a call that may have an effect, unless one of these packages makes it."""
+        run, stack = _caller_outside_steps()
+        # An event loop also sends for its clients, for example to complete a TLS handshake.
+        if run and stack and (stack.places or stack.library) and not stack.has_package(*unless_in):
+            self._add(run, stack, "connection", action)
+
+    def _add(
+        self,
+        run: WatchedRun,
+        stack: CallStack,
+        kind: FindingKind,
+        action: str,
+        *,
+        is_sql: bool = False,
+    ) -> None:
+        place = run.place_of(stack)
+        if len(stack.places) > 1:  # The line may be in a helper that is also called in steps.
+            action = f"{action}, called from {stack.places[1]},"
+        if kind == "effect" and self._before_effect:
+            self._before_effect(run, place, action)
+        section_id = run.enclosing_id
+        # A statement may share a transaction with the statements before it.
+        if kind == "effect" and not is_sql and not section_id:
+            self.note_later_call(run, "")
+        effect = _Effect(kind, action, place, section_id, run.checkpoint)
+        self._pending.setdefault(run, []).append(effect)
+
+    # -- What follows an effect --------------------------------------------------------------------
+
+    def note_later_call(self, run: WatchedRun, call_id: str) -> None:
+        """Reports the effects that a crash in this step or effect would have repeated."""
+        for effect in self._take(run, lambda effect: is_inside(call_id, effect.section_id)):
+            _report(run, effect, is_repeated=True)
+
+    def note_finished_section(self, run: WatchedRun, section_id: str) -> None:
+        """Forgets the effects of a section that a replay skips from now on."""
+        self._take(run, lambda effect: is_inside(effect.section_id, section_id))
+
+    def note_end(self, run: WatchedRun, *, will_run_again: bool) -> None:
+        """Reports the remaining effects of a run."""
+        for effect in self._take(run, lambda _: True):
+            _report(run, effect, is_repeated=will_run_again)
+
+    def _take(self, run: WatchedRun, matches: Callable[[_Effect], bool]) -> list[_Effect]:
+        pending = self._pending.get(run, [])
+        taken = list(filter(matches, pending.copy()))
+        for effect in taken:
+            pending.remove(effect)
+        # A handler that has saved a new checkpoint skips the code before it.
+        return [effect for effect in taken if effect.checkpoint == run.checkpoint]
+
+
+def _report(run: WatchedRun, effect: _Effect, *, is_repeated: bool) -> None:
+    is_fault = is_repeated and effect.kind == "effect"
+    if effect.kind == "connection":
+        problem = "coordq cannot tell whether that changes anything. If so, move it into a step."
+    elif is_repeated:
+        problem = f"A crash repeats it. {EFFECT_CURE}"
+    else:
+        problem = "No step follows, so only a crash at the very end would repeat it."
+    message = f"{effect.action} outside a step. {problem}"
+    run.report(effect.kind, effect.place, message, is_fault=is_fault)
+
+
+def _caller_outside_steps() -> tuple[WatchedRun, CallStack] | tuple[None, None]:
+    """Returns the run and the stack of the caller, if a replay would make the same call."""
+    run = current_run()
+    if run is None or current_step.get() is not None:
+        return None, None
+    stack = CallStack()
+    # Ignore a thread that a library has started for itself, such as an exporter of traces.
+    is_plain_thread = not running_task() and threading.current_thread() not in submitters
+    is_library_thread = is_plain_thread and not stack.places
+    return (None, None) if stack.is_harmless or is_library_thread else (run, stack)

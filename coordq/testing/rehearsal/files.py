@@ -1,0 +1,149 @@
+"""Finds the files that steps leave outside the workspace, which another machine would lack."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.wording import join_names
+from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place, shown_path
+from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
+from coordq.work.worker.child.startup.release_hash import is_library
+
+SCANNED_MAX: Final = 50_000
+"""The most files that are examined after a command, which may run in a folder such as `/`."""
+CLOCK_TICK_MS: Final = 20
+"""How much older than the clock a file's time may be, since the kernel updates it in ticks."""
+_NAMES_SHOWN: Final = 3
+_DISPOSABLE: Final = re.compile(
+    r"^/(dev|proc|sys)/|(^|/)logs?/|\.(log(\.[^/]*)?|lock|pid|pyc)$|cache", re.IGNORECASE
+)
+"""Matches the paths of devices, logs, locks and caches."""
+_HIDDEN: Final = re.compile(r"(^|/)\.")
+_CURE: Final = "Write into ctx.workspace(), or into storage that all workers share."
+
+
+@dataclass(frozen=True)
+class _Write:
+    """A file that a step or section has written, or a folder in which it has run a command."""
+
+    path: str
+    place: Place
+    step_id: str
+    is_housekeeping: bool = False
+    command_began_ms: int = 0
+
+
+@dataclass
+class _RunFiles:
+    """What one run has done with files."""
+
+    pending: list[_Write] = field(default_factory=list)
+    """The writes of the steps and sections that have not finished."""
+    written: set[str] = field(default_factory=set)
+    """The files that Python code has written, in steps or outside."""
+    replaced: set[str] = field(default_factory=set)
+    """The files that the handler has emptied outside steps, as a replay does too."""
+
+
+class FileCheck:
+    """Collects the files that each run writes. All paths are absolute."""
+
+    def __init__(self) -> None:
+        self._runs: dict[WatchedRun, _RunFiles] = defaultdict(_RunFiles)
+        self._temporary: set[str] = set()
+        """The files and folders that the module `tempfile` has created."""
+        self._left_behind: dict[str, str] = {}
+        """Maps the temporary files that finished steps have left to the names of those steps."""
+
+    def note_temporary(self, path: str) -> None:
+        """Notes a file or folder with a random name."""
+        self._temporary.add(path)
+
+    def _is_temporary(self, path: str) -> bool:
+        return not self._temporary.isdisjoint(map(str, [path, *Path(path).parents]))
+
+    def is_safe_to_extend(self, run: WatchedRun, path: str) -> bool:
+        """Returns whether a replay starts with a new copy of the file, or the file is a log."""
+        is_new = run.is_in_workspace(path) or self._is_temporary(path)
+        return is_new or path in self._runs[run].replaced or _is_disposable(path)
+
+    def note_write(self, path: str, *, is_emptied: bool = False) -> None:
+        """Notes that the caller writes a file."""
+        run = current_run()
+        if run is None or run.is_in_workspace(path) or _is_disposable(path):
+            return
+        files = self._runs[run]
+        files.written.add(path)
+        if not (step_id := run.enclosing_id):
+            files.replaced |= {path} if is_emptied else set()
+        elif not (stack := CallStack()).is_harmless:
+            is_housekeeping = bool(stack.library and _HIDDEN.search(shown_path(path)))
+            files.pending.append(_Write(path, run.place_of(stack), step_id, is_housekeeping))
+
+    def note_read(self, path: str) -> None:
+        """Reports a temporary file that a finished step has left, and that is used later."""
+        if (step := self._left_behind.get(path)) and (run := current_run()):
+            message = f"reads {path}, which {step} wrote. Another machine will not have it. {_CURE}"
+            run.report("file", run.place_of(CallStack()), message)
+
+    def note_command(self, folder: str) -> None:
+        """Notes that the caller starts a program, whose writes Python does not see."""
+        run = current_run()
+        if run is None or not (step_id := run.enclosing_id) or (stack := CallStack()).is_harmless:
+            return
+        for path in {folder, str(START_FOLDER)}:
+            write = _Write(path, run.place_of(stack), step_id, command_began_ms=clock.now_ms())
+            self._runs[run].pending.append(write)
+
+    def note_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
+        """Reports the files that a step or section leaves behind. `step` is its description."""
+        files = self._runs[run]
+        writes = [write for write in files.pending.copy() if is_inside(write.step_id, step_id)]
+        faults: dict[Place, dict[str, None]] = defaultdict(dict)
+        for write in writes:
+            files.pending.remove(write)
+            for path in _files_left_by(run, write, files.written):
+                if self._is_temporary(path):
+                    self._left_behind[path] = step
+                elif write.is_housekeeping or not run.handler.check_files:
+                    message = f"{step} writes {shown_path(path)}, which stays on this machine."
+                    run.report("file", write.place, message, is_fault=False)
+                else:
+                    faults[write.place][shown_path(path)] = None
+        for place, paths in faults.items():
+            names = join_names(list(paths), _NAMES_SHOWN)
+            problem = "A replay skips that, so another machine will not have the file"
+            run.report("file", place, f"writes {names} in {step}. {problem}. {_CURE}")
+
+
+def _files_left_by(run: WatchedRun, write: _Write, written_in_python: set[str]) -> Iterator[str]:
+    if not write.command_began_ms:
+        if Path(write.path).is_file():
+            yield write.path
+        return
+    for path in islice(_visible_files(write.path), SCANNED_MAX):
+        with suppress(OSError):
+            is_new = os.lstat(path).st_ctime * 1000 > write.command_began_ms - CLOCK_TICK_MS
+            is_known = path in written_in_python or run.is_in_workspace(path)
+            if is_new and not is_known and not _is_disposable(path):
+                yield path
+
+
+def _visible_files(root: str) -> Iterator[str]:
+    for folder, subfolders, names in os.walk(root):
+        is_environment = "pyvenv.cfg" in names or folder.endswith("/node_modules")
+        subfolders[:] = [] if is_environment else [one for one in subfolders if one[0] != "."]
+        yield from (f"{folder}/{name}" for name in sorted(names) if name[0] != ".")
+
+
+def _is_disposable(path: str) -> bool:
+    return is_library(path) or bool(_DISPOSABLE.search(shown_path(path)))

@@ -1,0 +1,133 @@
+"""The process in which a rehearsal runs the application, first as a worker and then for replays.
+
+The application has a process of its own, because the hooks of the checks cannot be removed.
+README.md lists the events that this process exchanges with `driver.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import sys
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from coordq.base import settings
+from coordq.connection import connect
+from coordq.errors import CoordqError
+from coordq.testing.in_process_worker import InProcessWorker
+from coordq.testing.rehearsal.call_stack import Place, own_packages, shown_path
+from coordq.testing.rehearsal.channel import Channel
+from coordq.testing.rehearsal.effects import EFFECT_CURE
+from coordq.testing.rehearsal.model import Finding
+from coordq.testing.rehearsal.replay import ReplayCheck
+from coordq.testing.rehearsal.run import WatchedRun, definition_of
+from coordq.testing.rehearsal.state import monitoring
+from coordq.testing.rehearsal.watcher import Watcher
+from coordq.work.handlers import default_client
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.middleware import CallNext, Hooks, Middleware
+from coordq.work.handlers.run_control import stop_reason
+from coordq.work.worker.child.containment.process_exit import exit_now
+from coordq.work.worker.child.startup.loader import load
+from coordq.work.worker.child.startup.release_hash import file_of
+
+
+class _Gate(Middleware):
+    """Lets the driver decide whether a task may run again, and tells it what a task waits for."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._started: set[str] = set()
+        self.is_waiting = False
+        self.permissions: queue.SimpleQueue[object] = queue.SimpleQueue()
+
+    async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
+        if ctx.task_id in self._started:
+            self.is_waiting = True
+            self._channel.send("again")
+            # Block the loop, so that no other task starts. A refusal ends the process.
+            self.permissions.get()
+            self.is_waiting = False
+        self._started.add(ctx.task_id)
+        try:
+            return await call_next()
+        finally:
+            wait = stop_reason(ctx)
+            calls = wait.open_waits or [wait] if wait else []
+            waits = [[one.kind, one.name] for call in calls for one in call.alternatives or [call]]
+            self._channel.send("waits", ctx.task_id, waits)
+
+
+def main(mode: str, target: str, descriptor: str) -> NoReturn:
+    """Runs the worker ("serve") or the replays ("replay"), and exits."""
+    channel = Channel(int(descriptor))
+
+    def send(task_id: str, finding: Finding) -> None:
+        channel.send("finding", task_id, finding.to_json())
+
+    try:
+        if mode == "serve":
+            _serve(channel, target, send)
+        else:
+            _replay(channel, target, send)
+    except CoordqError as error:
+        channel.send("error", error.message, error.code)
+    exit_now(0)  # The application may have threads that never end.
+
+
+def _serve(channel: Channel, target: str, send: Callable[[str, Finding], None]) -> None:
+    watcher = Watcher(send)
+    gate = _Gate(channel)
+    agents = _load(target, gate, watcher)
+    if monitoring:
+        watcher.state.start()
+    handlers = [handler for agent in agents for handler in agent.handlers.values()]
+    places = {handler.name: definition_of(handler) for handler in handlers}
+    # Run one task at a time, because a task that has no process of its own here may call os.chdir.
+    with connect() as client, InProcessWorker(client, *agents, concurrency=1, drain_timeout=0):
+        channel.send("ready", {name: (shown_path(at.path), at.line) for name, at in places.items()})
+        while channel.receive() == ["continue"]:
+            gate.permissions.put(None)
+        if gate.is_waiting:
+            exit_now(0)
+
+
+def _replay(channel: Channel, target: str, send: Callable[[str, Finding], None]) -> None:
+    def prevent_effect(run: WatchedRun, place: Place, action: str) -> NoReturn:
+        problem = "but only in a replay, which was stopped there"
+        run.report("replay", place, f"{action} outside a step, {problem}. {EFFECT_CURE}")
+        channel.send("done")
+        exit_now(0)  # An exception would not do, because the application might catch it.
+
+    check = ReplayCheck(send)
+    agents = _load(target, check, Watcher(send, prevent_effect))
+    _, tasks = channel.receive()
+    with connect() as client:
+        asyncio.new_event_loop().run_until_complete(check.check(client, agents, tasks))
+    channel.send("done")
+
+
+def _load(target: str, outermost: Middleware, watcher: Watcher) -> list[Agent]:
+    """Imports the application, and keeps it away from its own Redis and other servers."""
+    watcher.install()
+    private = {name: settings.get(name) for name in ("URL", "NAMESPACE", *settings.OTHER_SERVERS)}
+    default_client.ignores_configure = True
+    agents = load([target])
+    for name, value in private.items():  # The import may have read a .env file.
+        settings.export(name, value or "")
+    default_client.worker_options.update(url=private["URL"], namespace=private["NAMESPACE"])
+    for agent in agents:
+        hooks = Hooks([outermost, watcher, *agent.middleware])
+        for handler in agent.handlers.values():
+            handler.hooks = hooks
+            handler.isolation = "none"  # The checks would not see into another process.
+            package = sys.modules.get(handler.original.__module__.partition(".")[0])
+            if path := file_of(package):
+                own_packages.add(path.removesuffix("__init__.py"))
+    return agents
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,107 @@
+"""Replays the rehearsal's tasks in a new process, and compares their results."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq._sync.client import Client
+from coordq.base.json_fields import dump_json, read_json
+from coordq.testing.rehearsal.run import WatchedRun, definition_of
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.middleware import CallNext, Middleware
+from coordq.work.tasks.model import TaskState
+from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.replay_check import ReplayResult, open_checker
+
+if TYPE_CHECKING:
+    from coordq.testing.rehearsal.model import Finding
+
+TIMEOUT_S: Final = 120.0
+_SHOWN_CHARACTERS: Final = 60
+_TIMES: Final = re.compile(
+    r"\d{4}-\d\d-\d\d[ T][\d:.]+|\d\d:\d\d:\d\d[\d.]*|\d[\d.e-]* ?(ms|s|seconds)\b"
+    r"|(time|elapsed|duration|latency|seconds|_ms|_s|_at)\w*\W+\d[\d.e-]*",
+    re.IGNORECASE,
+)
+"""Matches timestamps and durations, which differ between runs without doing harm."""
+_CURE: Final = "Get the time, random values and data from elsewhere in ctx.step."
+
+
+class ReplayCheck(Middleware):
+    """Checks the replays of tasks. As a middleware, it sees how each handler ends.
+
+    Args:
+        send: Called with the ID of a task and a finding.
+    """
+
+    def __init__(self, send: Callable[[str, Finding], None]) -> None:
+        self._send = send
+        self._runs_to_end = False
+        self._run: WatchedRun | None = None
+        self._result: bytes | None = None
+        self._has_raised = False
+
+    async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
+        run = self._run = WatchedRun(ctx, self._send)
+        run.dry_replay.runs_to_end = self._runs_to_end
+        try:
+            result = await call_next()
+        except Exception:
+            self._has_raised = True
+            raise
+        self._result = run.handler.dump_result(result)
+        return result
+
+    async def check(
+        self, client: Client, agents: Sequence[Agent], tasks: Sequence[tuple[str, bool]]
+    ) -> None:
+        """Replays tasks, which are given as (ID, whether the handler ends with an effect)."""
+        saved = [
+            (
+                client.tasks.get(task_id),
+                client.tasks.journal(task_id, show_secrets=True),
+                has_effect,
+            )
+            for task_id, has_effect in tasks
+        ]
+        clients = ContextClients(client.engine.address, client.engine.shards)
+        async with open_checker(agents, clients, timeout_s=TIMEOUT_S) as checker:
+            for task, journal, ends_with_effect in saved:
+                self._runs_to_end = task.state is TaskState.SUCCEEDED and not ends_with_effect
+                self._run, self._result, self._has_raised = None, None, False
+                self._report(await checker.check(journal), task.result)
+
+    def _report(self, replay: ReplayResult, first_result: object) -> None:
+        run = self._run
+        if run is None:  # The task has no steps or waits, so there was nothing to replay.
+            return
+        is_fault = True
+        if replay.status == "unchecked":
+            is_fault = self._has_raised and not run.dry_replay.obstacle
+            problem = f"{'fails' if is_fault else 'could not be checked'}. {replay.problem}"
+        elif replay.problem:
+            problem = f"differs from the first run. {replay.problem}"
+        elif not self._runs_to_end:
+            return
+        elif self._result is None:
+            problem = "makes a step or wait that the first run did not make"
+        elif (result := read_json(self._result)) != first_result:
+            texts = [dump_json(one).decode() for one in (result, first_result)]
+            is_fault = _TIMES.sub("", texts[0]) != _TIMES.sub("", texts[1])
+            problem = "returns {}, but the first run returned {}".format(*_differing_parts(texts))
+        else:
+            return
+        message = f"a replay in a new process {problem}. {_CURE}"
+        run.report("replay", definition_of(run.handler), message, is_fault=is_fault)
+
+
+def _differing_parts(texts: list[str]) -> list[str]:
+    """Returns a short part of each text, around their first difference."""
+    common = os.path.commonprefix(texts)  # noqa: RUF071 - they are not paths
+    start = max(0, len(common) - _SHOWN_CHARACTERS // 2)
+    end = start + _SHOWN_CHARACTERS
+    return [f"{'...' * (start > 0)}{one[start:end]}{'...' * (len(one) > end)}" for one in texts]

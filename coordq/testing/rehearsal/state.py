@@ -1,0 +1,283 @@
+"""Finds state in the process that a step changes, and that later code reads.
+
+`sys.monitoring` reports each line of the application before it runs, and `source.py` knows what
+the line reads and writes. A write in a step or section is *pending* until that step has finished.
+The change is then *lost*, since a replay skips the step, and a line that reads it is a fault.
+
+Caches and lazy clients are exempt. A function *fills* a value if it first tests the value and then
+assigns it. The change is harmless for any later code that calls this function before it reads,
+because that call would fill the value again after a crash.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from inspect import CO_OPTIMIZED
+from traceback import walk_stack
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from coordq.testing.rehearsal.call_stack import Place, is_own
+from coordq.testing.rehearsal.references import (
+    CONTENT,
+    Reference,
+    Slot,
+    are_same,
+    is_container,
+    reachable,
+    resolve,
+)
+from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
+from coordq.testing.rehearsal.source import FILLING_METHODS, Use, source_file
+from coordq.work.worker.child.startup.release_hash import file_of
+
+monitoring: Final[Any] = getattr(sys, "monitoring", None)
+"""None on Python 3.11."""
+TOOL_ID: Final = 4
+"""An ID that Python does not reserve for debuggers, coverage or profilers."""
+VISITS_MAX: Final = 1000
+"""How often a line is examined between the ends of two steps. The limit keeps loops fast."""
+_CURE: Final = "Return the value from the step instead, or keep it in a database."
+
+
+@dataclass(eq=False)
+class _Change:
+    """A write to one slot, inside a step or section."""
+
+    reference: Reference
+    place: Place
+    step_id: str
+    before: list[object]
+    may_fill: bool
+    """Whether the write is of the kind that fills a cache, unlike `append` or `+=`."""
+    callers: list[tuple[CodeType, int]]
+    """The functions of the step that were running, each with its current line."""
+    step: str = ""
+    """The description of the step, once it has finished."""
+    fillers: set[CodeType] = field(default_factory=set)
+    """The functions that would repeat the change in a new process."""
+
+
+@dataclass
+class _TaskChanges:
+    """The changes of one task. They outlast its runs, as the variables of modules do."""
+
+    pending: dict[Slot, _Change] = field(default_factory=dict)
+    lost: dict[object, dict[object, _Change]] = field(default_factory=lambda: defaultdict(dict))
+    """The changes of finished steps, by the owner and the key of their slot."""
+    lost_in_earlier_runs: dict[Slot | None, _Change] = field(default_factory=dict)
+    """The same by `Reference.alias`, since a new run has new objects."""
+    called_in: dict[CodeType, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The steps and sections in which this run has called each function. "" is the handler."""
+    created_in: dict[int, tuple[object, str]] = field(default_factory=dict)
+    """Maps the `id()` of a new object to that object and the step that has created it."""
+    assigning: dict[FrameType, list[Slot]] = field(default_factory=dict)
+    """The slots that the current line of each frame outside steps assigns, when it ends."""
+
+
+class StateCheck:
+    """Watches the application's lines. It needs Python 3.12 or later."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, _TaskChanges] = defaultdict(_TaskChanges)
+        self._visits: Counter[tuple[CodeType, int]] = Counter()
+        self._lock = threading.RLock()
+
+    def start(self) -> None:
+        """Watches all functions of the application from their next call on."""
+        monitoring.use_tool_id(TOOL_ID, "coordq rehearse")
+        monitoring.register_callback(TOOL_ID, monitoring.events.PY_START, self._on_call)
+        monitoring.register_callback(TOOL_ID, monitoring.events.LINE, self._on_line)
+        monitoring.set_events(TOOL_ID, monitoring.events.PY_START)
+
+    def _on_call(self, code: CodeType, _offset: int) -> object:
+        if is_own(code.co_filename) and code.co_flags & CO_OPTIMIZED:
+            monitoring.set_local_events(TOOL_ID, code, monitoring.events.LINE)
+        if code.co_name != "__init__" or not code.co_argcount:
+            return monitoring.DISABLE
+        if (run := current_run()) and (step_id := run.enclosing_id):
+            instance = sys._getframe(1).f_locals[code.co_varnames[0]]  # noqa: SLF001 - documented API
+            if is_own(file_of(sys.modules.get(type(instance).__module__))):
+                self._tasks[run.ctx.task_id].created_in[id(instance)] = instance, step_id
+        return None
+
+    def _on_line(self, code: CodeType, number: int) -> object:
+        self._visits[code, number] += 1
+        if self._visits[code, number] > VISITS_MAX:
+            return monitoring.DISABLE
+        if run := current_run():
+            frame = sys._getframe(1)  # noqa: SLF001 - documented API
+            with self._lock:
+                _Line(run, self._tasks[run.ctx.task_id], frame).examine()
+        return None
+
+    def note_restored(self, run: WatchedRun, owner: object, key: object, value: object) -> None:
+        """Forgets the changes to a member of `owner` and inside its value, which are stored."""
+        inside = {id(one) for one in reachable(value, with_attributes=True)}
+
+        def is_restored(slot: Slot, change: _Change) -> bool:
+            is_member = slot[0] == id(owner) and (slot[1] == key or is_container(owner))
+            # A replay restores a copy of the value, and not a module's variable that shares it.
+            is_global = change.reference.path()[0].is_item
+            return is_member or (slot[0] in inside and not is_global)
+
+        task = self._tasks[run.ctx.task_id]
+        with self._lock:
+            for slot, change in [*task.pending.items(), *_lost_changes(task)]:
+                if is_restored(slot, change):
+                    task.pending.pop(slot, None)
+                    task.lost[slot[0]].pop(slot[1], None)
+
+    def note_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
+        """Marks the changes of a step or section as lost. `step` is its description."""
+        task = self._tasks[run.ctx.task_id]
+        with self._lock:
+            changes = {
+                slot: task.pending.pop(slot)
+                for slot, change in list(task.pending.items())
+                if is_inside(change.step_id, step_id)
+            }
+            fillers = {code for change in changes.values() for code in _fillers_of(change)}
+            for (owner, key), change in changes.items():
+                change.step = step
+                change.fillers = fillers & {code for code, _ in change.callers}
+                earlier = task.lost[owner].get(key)
+                is_changed = not are_same(change.before, change.reference.snapshot())
+                if is_changed and (earlier is None or earlier.fillers):
+                    task.lost[owner][key] = change
+        self._visits.clear()
+        if monitoring:
+            monitoring.restart_events()
+
+    def note_end(self, run: WatchedRun) -> None:
+        """Prepares for the task's next run."""
+        task = self._tasks[run.ctx.task_id]
+        with self._lock:
+            for _, change in _lost_changes(task):
+                if change.reference.alias:
+                    task.lost_in_earlier_runs[change.reference.alias] = change
+            self._tasks[run.ctx.task_id] = _TaskChanges(
+                lost=task.lost, lost_in_earlier_runs=task.lost_in_earlier_runs
+            )
+
+
+def _lost_changes(task: _TaskChanges) -> list[tuple[Any, _Change]]:
+    return [((owner, key), one) for owner, keys in task.lost.items() for key, one in keys.items()]
+
+
+def _fillers_of(change: _Change) -> list[CodeType]:
+    """Returns the functions that have tested a name before this change has assigned it."""
+    name = change.reference.name
+    return [
+        code
+        for code, line in change.callers
+        if change.may_fill
+        and source_file(code.co_filename).tested.get(code.co_firstlineno, {}).get(name, line + 1)
+        <= line
+    ]
+
+
+class _Line:
+    """A line of the application that is about to run."""
+
+    def __init__(self, run: WatchedRun, task: _TaskChanges, frame: FrameType) -> None:
+        self._run = run
+        self._task = task
+        self._frame = frame
+        self._step_id = run.enclosing_id
+        self._place = Place(frame.f_code.co_filename, frame.f_lineno)
+
+    def examine(self) -> None:
+        """Reports the lost changes that the line reads, and notes the changes that it makes."""
+        task = self._task
+        task.called_in[self._frame.f_code].add(self._step_id)
+        # In `self.x = ctx.step(...)`, the assignment comes after any change that the step makes.
+        for owner, key in task.assigning.pop(self._frame, ()):
+            task.lost[owner].pop(key, None)
+        for use in source_file(self._place.path).uses.get(self._place.line, ()):
+            if reference := resolve(use.expression, self._frame):
+                self._examine_use(use, reference)
+
+    def _examine_use(self, use: Use, reference: Reference) -> None:
+        if use.action == "call" and is_container(reference.value):
+            reference = reference.content()
+        elif use.action in {"call", "read"}:
+            self._check_path(reference.path(), reads_content=use.action == "read")
+            return
+        # A write needs its owner, but neither the old value nor the owner's other items.
+        self._check_path([one for one in reference.path()[:-1] if not _is_created_on_use(one)])
+        if reference.slot is not None:
+            self._note_write(use, reference, reference.slot)
+
+    def _check_path(self, path: list[Reference], *, reads_content: bool = False) -> None:
+        task = self._task
+        if not task.lost and not task.lost_in_earlier_runs:
+            return
+        for reference in path:
+            found = [task.lost_in_earlier_runs.get(reference.alias)] if reads_content else []
+            if reference.slot is not None:
+                owner, key = reference.slot
+                changes = task.lost.get(owner, {})
+                found += changes.values() if key is CONTENT else map(changes.get, [key, CONTENT])
+                if isinstance(key, str) and not reference.is_item:  # It may belong to the class.
+                    found.append(task.lost.get(id(type(reference.owner)), {}).get(key))
+            if reads_content and reference is path[-1] and is_container(reference.value):
+                for inner in filter(
+                    is_container, reachable(reference.value, with_attributes=False)
+                ):
+                    found += task.lost.get(id(inner), {}).values()
+            for change in filter(None, found):
+                self._report(reference, change)
+
+    def _report(self, reference: Reference, change: _Change) -> None:
+        callers = [one for code in change.fillers for one in self._task.called_in.get(code, ())]
+        is_filled_again = any(is_inside(self._step_id, caller) for caller in callers)
+        if not is_filled_again and not change.place.is_accepted:
+            cause = f"which {change.step} changed at {change.place}"
+            message = f"reads {reference.text}, {cause}. A replay skips that change. {_CURE}"
+            self._run.report("state", self._place, message)
+
+    def _note_write(self, use: Use, reference: Reference, slot: Slot) -> None:
+        task = self._task
+        is_assignment = use.action == "assign"
+        replaced = None
+        if is_assignment and slot[1] is not CONTENT:
+            replaced = task.lost.get(slot[0], {}).pop(slot[1], None)
+            if not self._step_id:
+                task.assigning.setdefault(self._frame, []).append(slot)
+            elif not reference.is_item:
+                task.lost_in_earlier_runs.pop(reference.alias, None)
+        if not self._step_id or slot in task.pending or self._is_local(reference):
+            return
+        callers = [
+            (frame.f_code, line)
+            for frame, line in walk_stack(self._frame)
+            if frame.f_code.co_name == "<module>"
+            or self._step_id in task.called_in.get(frame.f_code, ())
+        ]
+        if not any(_runs_once_in_each_process(code) for code, _ in callers):
+            before = replaced.before if replaced else reference.snapshot()
+            may_fill = is_assignment or use.method in FILLING_METHODS
+            change = _Change(reference, self._place, self._step_id, before, may_fill, callers)
+            task.pending[slot] = change
+
+    def _is_local(self, reference: Reference) -> bool:
+        """Returns whether the slot belongs to the running function, or to an object of the step."""
+        if reference.outer is None:
+            return reference.name in self._frame.f_code.co_cellvars
+        creators = (self._task.created_in.get(id(one.value)) for one in reference.path()[:-1])
+        return any(creator and creator[1] == self._step_id for creator in creators)
+
+
+def _is_created_on_use(reference: Reference) -> bool:
+    return reference.is_item and reference.outer is not None
+
+
+def _runs_once_in_each_process(code: CodeType) -> bool:
+    """Returns whether code is an import or a cached function, which a new process runs again."""
+    if code.co_name == "<module>":
+        return is_own(code.co_filename)
+    return code.co_firstlineno in source_file(code.co_filename).cached_functions

@@ -1,0 +1,125 @@
+"""Connects the checks to the handlers, to their steps and to Python's audit events."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place
+from coordq.testing.rehearsal.clients import watch_clients
+from coordq.testing.rehearsal.effects import EffectCheck
+from coordq.testing.rehearsal.files import FileCheck
+from coordq.testing.rehearsal.model import Finding
+from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step, watched_run
+from coordq.testing.rehearsal.state import StateCheck
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.middleware import CallNext, Middleware
+from coordq.work.handlers.replay import observer
+from coordq.work.handlers.replay.steps.steps import StepCall, set_temporarily
+from coordq.work.handlers.run_control import stop_reason
+from coordq.work.tasks.control_exceptions import ContinuedAsNew
+
+_SHELL: Final = re.compile(r"^\S*sh -l?c ")
+
+
+class Watcher(Middleware):
+    """Runs around each handler, and passes what happens in it to the checks.
+
+    Args:
+        send: Called with the ID of a task and a finding.
+        before_effect: Called just before each effect outside steps.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[str, Finding], None],
+        before_effect: Callable[[WatchedRun, Place, str], None] | None = None,
+    ) -> None:
+        self._send = send
+        self._files = FileCheck()
+        self._effects = EffectCheck(self._files, before_effect)
+        self.state = StateCheck()
+        self._runs: dict[str, WatchedRun] = {}
+        self._changed_folder: dict[str, tuple[str, Place]] = {}
+        """Maps each step that has called `os.chdir` to the folder before, and to the line."""
+
+    def install(self) -> None:
+        """Installs the hooks, which stay for the life of the process."""
+        observer.observers.append(self)
+        watch_clients(self._effects)
+        sys.addaudithook(self._on_audit_event)
+
+    async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
+        run = self._runs[ctx.task_id] = WatchedRun(ctx, self._send)
+        if run.handler.handles_messages:  # A listener has no steps.
+            return await call_next()
+        try:
+            with set_temporarily(watched_run, run):
+                return await call_next()
+        finally:
+            run.is_over = True
+            has_failed = not isinstance(sys.exception(), ContinuedAsNew | None)
+            self._effects.note_end(run, will_run_again=has_failed or bool(stop_reason(ctx)))
+            self.state.note_end(run)
+            if run.handler.declares_isolation:  # A worker would give the next task a new process.
+                os.chdir(START_FOLDER)
+
+    def on_step_stored(self, step: StepCall) -> None:
+        """Tells the checks that a replay skips this step from now on."""
+        run = self._runs.get(step.scope.run.claim.id)
+        if run is None:
+            return
+        description = describe_step(step)
+        self._effects.note_finished_section(run, step.id)
+        if not step.options.is_record:
+            self._effects.note_later_call(run, step.id)
+        self._files.note_finished_step(run, step.id, description)
+        self.state.note_finished_step(run, step.id, description)
+        before, place = self._changed_folder.pop(step.id, ("", None))
+        if place and before != str(Path.cwd()):
+            message = f"changes the working directory in {description}. A replay skips that change"
+            run.report("state", place, f"{message}. Change the directory outside steps.")
+
+    def on_value_stored(self, owner: object, key: object, value: object) -> None:
+        """Tells the check of the state that a replay restores this value."""
+        if run := current_run():
+            self.state.note_restored(run, owner, key, value)
+
+    def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
+        match event, args:
+            case "open", [str() | bytes() | os.PathLike() as file, _, int(flags)]:
+                self._on_open(_absolute(file), flags)
+            case "os.rename", [_, target, *_]:
+                self._files.note_write(_absolute(target), is_emptied=True)
+            case "tempfile.mkstemp" | "tempfile.mkdtemp", [path]:
+                self._files.note_temporary(_absolute(path))
+            case "subprocess.Popen", [_, words, folder, _]:
+                self._on_command(" ".join(map(os.fsdecode, words)), _absolute(folder or "."))
+            case "os.system", [command]:
+                self._on_command(os.fsdecode(command), _absolute("."))
+            case "os.chdir", _ if (run := current_run()) and run.enclosing_id:
+                change = str(Path.cwd()), run.place_of(CallStack())
+                self._changed_folder.setdefault(run.enclosing_id, change)
+
+    def _on_open(self, path: str, flags: int) -> None:
+        if flags & os.O_APPEND:
+            self._effects.note_append(path)
+        if not flags & os.O_TRUNC:
+            self._files.note_read(path)
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            self._files.note_write(path, is_emptied=bool(flags & os.O_TRUNC))
+
+    def _on_command(self, command: str, folder: str) -> None:
+        self._effects.note_command(_SHELL.sub("", command), folder)
+        self._files.note_command(folder)
+
+
+def _absolute(path: Any) -> str:
+    try:
+        return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 - it must not resolve links
+    except OSError:  # The working directory has been deleted.
+        return os.devnull

@@ -1,0 +1,116 @@
+"""A rehearsal reports files outside the workspace, and a replay that differs from the first run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.testing.rehearsal.applications import rehearse_source
+
+pytestmark = pytest.mark.integration
+
+
+def test_files_that_steps_leave_behind() -> None:
+    """Logs, caches, deleted files and the files of a workspace are not reported."""
+    rehearse_source("""
+        import shutil, sqlite3, tempfile
+
+        def save():
+            Path("report.md").write_text("text")  # fault: writes report.md in the step 'save'
+            shutil.copy("report.md", "copy.md")  # fault: copy.md
+            with sqlite3.connect("notes.db") as db:
+                db.execute("create table notes (text)")
+                db.execute("insert into notes values ('a')")  # fault: notes.db
+            Path("shared.md").touch()  # coordq: replay-safe
+            Path("run.log").write_text("log")
+            Path("cache").mkdir()
+            Path("cache/page").write_text("page")
+            Path("scratch").touch()
+            Path("scratch").unlink()
+
+        def build():
+            subprocess.run("echo a > built.txt", shell=True)  # fault: writes built.txt in
+
+        def download():
+            folder = tempfile.mkdtemp(dir=".")
+            Path(folder, "unread").write_text("data")
+            Path(folder, "data").write_text("data")
+            return f"{folder}/data"
+
+        def read(path):
+            return Path(path).read_text()  # fault: which the step 'download' wrote
+
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("save", save)
+            ctx.step("build", build)
+            ctx.step("read", read, ctx.step("download", download))
+            with ctx.workspace() as folder:
+                ctx.step("keep", lambda: (folder / "kept").write_text("kept"))
+                ctx.step("shell", lambda: subprocess.call(["touch", "made"], cwd=folder))
+    """)
+
+
+def test_files_are_notes_for_a_task_that_does_not_check_them() -> None:
+    """`check_files=False` says that the files may be lost."""
+    report = rehearse_source("""
+        @agent.task(check_files=False)
+        def main(ctx: coordq.SyncContext):
+            ctx.step("save", lambda: Path("report.md").write_text("text"))
+    """)
+
+    assert report.ok
+    assert [note.kind for note in report.notes] == ["file"]
+
+
+def test_a_workspace_as_the_working_directory() -> None:
+    """The task has no process of its own in a rehearsal, and may still enter its folder."""
+    report = rehearse_source("""
+        import contextlib
+
+        @agent.task(isolation="process")
+        def main(ctx: coordq.SyncContext):
+            with ctx.workspace() as folder, contextlib.chdir(folder):
+                ctx.step("save", lambda: Path("report.md").write_text("text"))
+                ctx.sleep(60)
+                return Path("report.md").read_text()
+    """)
+
+    assert (report.ok, report.result) == (True, "text")
+
+
+def test_each_task_is_replayed_in_a_new_process() -> None:
+    """The children are checked too. A timestamp in a result is only a note."""
+    report = rehearse_source("""
+        import datetime, uuid
+
+        @agent.task  # fault: but the first run returned
+        def another_result(ctx: coordq.SyncContext):
+            ctx.step("work", lambda: 1)
+            return f"run-{uuid.uuid4()}"
+
+        @agent.task  # fault: differs from the first run
+        def another_step(ctx: coordq.SyncContext):
+            ctx.step(f"work {os.getpid()}", lambda: 1)
+
+        @agent.task  # fault: FileExistsError
+        def fails(ctx: coordq.SyncContext):
+            Path("output").mkdir()
+            ctx.step("work", lambda: 1)
+
+        @agent.task
+        def timed(ctx: coordq.SyncContext):
+            ctx.step("work", lambda: 1)
+            return {"finished": datetime.datetime.now().isoformat(), "elapsed": time.monotonic()}
+
+        @agent.task
+        def without_steps():
+            return str(uuid.uuid4())
+
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            for task in (another_result, another_step, fails, timed, without_steps):
+                ctx.wait_for(ctx.spawn(task))
+    """)
+
+    assert report.unfinished == ""
+    assert [note.kind for note in report.notes] == ["replay"]
