@@ -46,11 +46,13 @@ OTHER_SERVERS = ("BLOB_URL", "CONSENSUS", "GOSSIP", "MEMORY_STORE")
 """The settings that point to servers other than Redis. `coordq.testing` unsets them."""
 PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git")
 """The files that mark the root folder of a project."""
+pinned: dict[str, str | None] = {}
+"""Settings that the application cannot change. A rehearsal pins its private Redis here."""
 
 
 def get(name: str, default: str | None = None) -> str | None:
     """Returns the value of `COORDQ_<name>`, or `default` when it is unset or empty."""
-    return os.environ.get(PREFIX + name) or default
+    return pinned.get(name, os.environ.get(PREFIX + name)) or default
 
 
 def current_values() -> dict[str, str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import linecache
 import re
 import sys
 import traceback
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import coordq
-from coordq.testing.rehearsal.model import ACCEPTING_COMMENT
+from coordq.testing.rehearsal.source import source_file
 from coordq.work.worker.child.startup.release_hash import is_library
 
 START_FOLDER: Final = Path.cwd()
@@ -42,8 +41,8 @@ class Place(NamedTuple):
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the line has the comment that accepts its findings."""
-        return ACCEPTING_COMMENT in linecache.getline(self.path, self.line)
+        """Whether the line or its statement has the comment that accepts findings."""
+        return self.line in source_file(self.path).accepted_lines
 
     def __str__(self) -> str:
         return f"{shown_path(self.path)}:{self.line}"

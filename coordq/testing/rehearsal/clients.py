@@ -18,13 +18,13 @@ from coordq.base.import_hooks import when_imported
 if TYPE_CHECKING:
     from coordq.testing.rehearsal.effects import EffectCheck
 
-KNOWN_PACKAGES: Final = (
+WATCHED_SOCKET_USERS: Final = (
     *("aiohttp", "http", "httpcore", "httpcore2", "httplib2", "smtplib", "urllib3"),
     *("asyncpg", "pymysql"),
 )
 """The packages whose use of sockets is already explained by a function in `watch_clients`."""
 _READING_PATH: Final = re.compile(
-    r"(search|query|graphql|/token|count_tokens|/v1/(traces|metrics|logs)|telemetry)/?$",
+    r"[/_:.-](search|query|graphql|count_tokens|v1/(traces|metrics|logs)|telemetry)/?$|/token/?$",
     re.IGNORECASE,
 )
 """Matches the endpoints that take a POST, but only read data or collect telemetry."""
@@ -34,6 +34,7 @@ _SQL_WRITE: Final = re.compile(
     r"(insert|update|delete|merge|truncate|drop|alter|replace(?= into))\b",
     re.IGNORECASE | re.DOTALL,
 )
+_SQL_STRING: Final = re.compile(r"'[^']*'")
 _SQL_UPSERT: Final = re.compile(
     r"\b(on conflict|on duplicate|or replace|or ignore|insert ignore|replace into)\b[^+]*$",
     re.IGNORECASE,
@@ -78,6 +79,8 @@ def watch_clients(check: EffectCheck) -> None:
         ("mcp.client.session", "ClientSession", ("call_tool",), calls.mcp),
         ("coordq.work.api", "AsyncTasksAPI", ("_enqueue_call",), calls.enqueue),
         ("coordq.work._sync.api", "TasksAPI", ("_enqueue_call",), calls.enqueue),
+        ("coordq.work.api", "AsyncTasksAPI", ("_enqueue_in_batches",), calls.enqueue_many),
+        ("coordq.work._sync.api", "TasksAPI", ("_enqueue_in_batches",), calls.enqueue_many),
         ("socket", "socket", ("send", "sendall", "sendmsg"), calls.socket),
         ("ssl", "SSLSocket", ("send",), calls.socket),
     ]
@@ -98,16 +101,16 @@ class _Calls:
         # Name only the host, because the path of a webhook is a secret.
         host = parts.hostname or "a server"
         if method.upper() == "POST" and not only_reads:
-            self._check.note_write(f"posts to {host}")
+            self._check.record_write(f"posts to {host}")
         elif method.upper() in {"PUT", "PATCH", "DELETE"}:
-            self._check.note_write(f"sends a {method.upper()} request to {host}")
+            self._check.record_write(f"sends a {method.upper()} request to {host}")
 
     def http_client_request(self, connection: Any, method: str, url: str, **_: object) -> None:
         self._request(method, url if "://" in url else f"//{connection.host}{url}")
 
     def http_client_data(self, connection: Any, data: object) -> None:
         if _GRAPHQL_MUTATION.search(str(data)):
-            self._check.note_write(f"posts to {connection.host}")
+            self._check.record_write(f"posts to {connection.host}")
 
     def httpx(self, _transport: object, request: Any) -> None:
         self._request(request.method, request.url, getattr(request, "_content", None))
@@ -116,11 +119,11 @@ class _Calls:
         self._request(method, url, options.get("json") or options.get("data"))
 
     def mail(self, *_: object, **__: object) -> None:
-        self._check.note_write("sends a mail")
+        self._check.record_write("sends a mail")
 
     def sql(self, _cursor: object, query: object, *_: object, **__: object) -> None:
         if action := _describe_sql_write(query):
-            self._check.note_write(action, is_sql=True)
+            self._check.record_write(action, may_share_transaction=True)
 
     # SQLite's own trace sees the statements of these two too, and knows their file.
 
@@ -141,17 +144,22 @@ class _Calls:
             self.sql(connection, query)
 
     def psycopg2(self, *_: object, **__: object) -> None:
-        self._check.note_unknown_call("connects with psycopg2", unless_in=("django", "sqlalchemy"))
+        self._check.record_unknown_call(
+            "connects with psycopg2", unless_in=("django", "sqlalchemy")
+        )
 
     def mcp(self, _session: object, name: str, *_: object, **__: object) -> None:
-        self._check.note_unknown_call(f"calls the MCP tool {name!r}")
+        self._check.record_unknown_call(f"calls the MCP tool {name!r}")
 
     def enqueue(self, _api: object, name: str, _args: object, options: dict[str, Any]) -> None:
         if not options.get("id") and not options.get("unique"):
-            self._check.note_write(f"enqueues the task {name!r}")
+            self._check.record_write(f"enqueues the task {name!r}")
+
+    def enqueue_many(self, *_: object) -> None:
+        self._check.record_write("enqueues tasks")
 
     def socket(self, connection: socket.socket, *_: object, **__: object) -> None:
-        self._check.note_sent_data(connection.getpeername())
+        self._check.record_sent_data(connection.getpeername())
 
 
 def _wrap_all(
@@ -186,7 +194,7 @@ def _connect_to_sqlite(
 
     def on_statement(statement: str) -> None:
         if _SQL_WRITE.match(statement):
-            check.note_sqlite_write(path, _describe_sql_write(statement))
+            check.record_sqlite_write(path, _describe_sql_write(statement))
 
     if path:  # A database in memory has none.
         connection.set_trace_callback(on_statement)
@@ -198,5 +206,6 @@ def _describe_sql_write(query: object) -> str:
     if isinstance(query, bytes):
         query = query.decode(errors="replace")
     text = query.as_string() if hasattr(query, "as_string") else str(query)
+    text = _SQL_STRING.sub("''", text)  # SQLite's trace includes the values of the parameters.
     write = _SQL_WRITE.match(text)
     return f"runs an SQL {write[1].upper()}" if write and not _SQL_UPSERT.search(text) else ""

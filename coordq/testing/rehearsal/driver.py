@@ -20,7 +20,7 @@ from coordq.connection import connect
 from coordq.errors import InvalidInput, NotFound, invalid_agent
 from coordq.testing.inline_timers import Timers
 from coordq.testing.rehearsal.channel import Channel
-from coordq.testing.rehearsal.model import ACCEPTING_COMMENT, Finding, Rehearsal
+from coordq.testing.rehearsal.model import ACCEPTING_COMMENT, OUTSIDE_A_STEP, Finding, Rehearsal
 from coordq.work.handlers.replay.waits.waits import Approval
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import Task, TaskState
@@ -35,6 +35,9 @@ STALLED_AFTER_S: Final = 15.0
 """How long the driver waits while no task runs, as when no loaded agent can run a child task."""
 EXIT_S: Final = 10.0
 _STOPPED: Final = "It stopped where a wait or a retry would have run a handler again."
+_RESULT_UNCHECKED: Final = (
+    "The replay stopped before the last effect, so its result was not checked."
+)
 _STATE_UNCHECKED: Final = "State in the process was not checked, since that needs Python 3.12."
 
 
@@ -146,9 +149,13 @@ class _Driver:
             unfinished = f"The task failed with {error.get('type')}: {error.get('message')}"
         for task in tasks:
             self._add_warnings_of(task)
+            if task.id != task_id and task.state is TaskState.FAILED:
+                self._add_note(task, f"the task {task.name!r} has failed, and was not replayed")
         unchecked = [] if sys.version_info >= (3, 12) else [_STATE_UNCHECKED]
         if obstacle := self._reason_not_to_replay() or self._replay(tasks):
             unchecked.append(f"The replay in a new process was not checked. {obstacle}")
+        elif self._tasks_with_effects:
+            unchecked.append(_RESULT_UNCHECKED)
         faults = [finding for finding in self._findings.values() if finding.is_fault]
         notes = [finding for finding in self._findings.values() if not finding.is_fault]
         if obstacle and not faults:
@@ -165,10 +172,13 @@ class _Driver:
             raise NotFound(f"{self._target} has no task {name!r}{hint}")
 
     def _add_warnings_of(self, task: Task) -> None:
-        for line in self._client.tasks.logs(task.id) if task.name in self._definitions else ():
+        for line in self._client.tasks.logs(task.id):
             if warning := line.partition("warning: ")[2]:
-                file, number = self._definitions[task.name]
-                self._add(task.id, Finding("other", file, number, f"{warning}.", is_fault=False))
+                self._add_note(task, warning)
+
+    def _add_note(self, task: Task, message: str) -> None:
+        if definition := self._definitions.get(task.name):
+            self._add(task.id, Finding("other", *definition, f"{message}.", is_fault=False))
 
     def _follow(self, channel: Channel) -> str:
         """Keeps the tasks going. Returns "" when all have ended, or else why they have not."""
@@ -257,7 +267,7 @@ class _Driver:
         if not ids:
             return ""
         with self._process("replay") as channel:
-            channel.send("tasks", [(one, one in self._tasks_with_effects) for one in ids])
+            channel.send("tasks", ids, list(self._tasks_with_effects))
             return "" if self._receive(channel, None) == ["done"] else "Its process has exited."
 
     def _receive(self, channel: Channel, timeout_s: float | None) -> list[Any]:
@@ -280,11 +290,8 @@ class _Driver:
         if finding.kind == "effect":
             self._tasks_with_effects.add(task_id)
         # Report each line once. A line may have an effect for each of its callers.
-        detail = (
-            finding.message.partition(" outside a step")[0]
-            if finding.kind in {"effect", "other"}
-            else ""
-        )
+        action = finding.message.partition(OUTSIDE_A_STEP)[0]
+        detail = action if finding.kind in {"effect", "other"} else ""
         key = finding.kind, finding.file, finding.line, detail
         if key not in self._findings or (finding.is_fault and not self._findings[key].is_fault):
             self._findings[key] = finding

@@ -15,9 +15,9 @@ from typing import Final
 
 from coordq.base.handler_state import submitters
 from coordq.testing.rehearsal.call_stack import CallStack, Place, shown_path
-from coordq.testing.rehearsal.clients import KNOWN_PACKAGES
+from coordq.testing.rehearsal.clients import WATCHED_SOCKET_USERS
 from coordq.testing.rehearsal.files import FileCheck
-from coordq.testing.rehearsal.model import FindingKind
+from coordq.testing.rehearsal.model import OUTSIDE_A_STEP, FindingKind
 from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
 from coordq.work.handlers.replay.identity import current_step, running_task
 
@@ -32,7 +32,9 @@ _SET_UP_COMMAND: Final = re.compile(
 )
 """Matches the commands that change only their folder. Each run has a new workspace for them."""
 _COMMAND_SEPARATOR: Final = re.compile(r"&&|[;|\n]+")
-_VARIABLES: Final = re.compile(r"""^\s*(\w+=("[^"]*"|'[^']*'|\S*)\s+)*""")
+_QUOTED: Final = re.compile(r"""'[^']*'|"(?:[^"`$]|\$(?!\())*\"""")
+"""Matches a quoted argument of a shell command, unless the argument contains another command."""
+_VARIABLES: Final = re.compile(r"^\s*(\w+=\S*\s+)*")
 """Matches the environment variables at the start of a shell command."""
 _PACKAGES_WITH_HELPERS: Final = ("ctypes", "joblib", "mcp", "platform", "playwright", "uuid")
 """The packages that start programs only to read from them, or to use them as servers."""
@@ -47,7 +49,6 @@ class _Effect:
     action: str
     place: Place
     section_id: str
-    checkpoint: object
 
 
 class EffectCheck:
@@ -68,24 +69,26 @@ class EffectCheck:
 
     # -- What the clients and the audit hook report ------------------------------------------------
 
-    def note_write(self, action: str, *, is_sql: bool = False) -> None:
-        """Notes a call that changes something elsewhere, such as "posts to slack.com"."""
+    def record_write(self, action: str, *, may_share_transaction: bool = False) -> None:
+        """Records a call that changes something elsewhere, such as "posts to slack.com"."""
         run, stack = _caller_outside_steps()
-        # An MCP client posts to open its session. `note_unknown_call` gets the calls of tools.
+        # An MCP client posts to open its session. `record_unknown_call` gets the calls of tools.
         if run and stack and not stack.library.startswith("mcp."):
-            self._add(run, stack, "effect", action, is_sql=is_sql)
+            self._add(run, stack, "effect", action, may_share_transaction=may_share_transaction)
 
-    def note_sqlite_write(self, path: str, action: str) -> None:
-        """Notes a change of an SQLite file. `action` is "" if the change is safe to repeat."""
-        self._files.note_write(path)
+    def record_sqlite_write(self, path: str, action: str) -> None:
+        """Records a change of an SQLite file. `action` is "" if the change is safe to repeat."""
+        self._files.record_write(path)
         if action:
-            self._note_file_effect(path, action, is_sql=True)
+            self._record_file_effect(path, action, may_share_transaction=True)
 
-    def note_append(self, path: str) -> None:
-        """Notes that a file is opened for appending."""
-        self._note_file_effect(path, f"appends to {shown_path(path)}", is_sql=False)
+    def record_append(self, path: str) -> None:
+        """Records that a file is opened for appending."""
+        self._record_file_effect(
+            path, f"appends to {shown_path(path)}", may_share_transaction=False
+        )
 
-    def _note_file_effect(self, path: str, action: str, *, is_sql: bool) -> None:
+    def _record_file_effect(self, path: str, action: str, *, may_share_transaction: bool) -> None:
         run, stack = _caller_outside_steps()
         if not run or not stack or self._files.is_safe_to_extend(run, path):
             return
@@ -93,16 +96,19 @@ class EffectCheck:
             message = f"{stack.library} {action} outside a step, probably for its own housekeeping."
             run.report("other", run.place_of(stack), message, is_fault=False)
         else:
-            self._add(run, stack, "effect", action, is_sql=is_sql)
+            self._add(run, stack, "effect", action, may_share_transaction=may_share_transaction)
 
-    def note_command(self, command: str, folder: str) -> None:
-        """Notes that a program or a shell command is started in a folder."""
+    def record_command(self, command: str, folder: str, *, is_shell: bool) -> None:
+        """Records that a program or a shell command is started in a folder."""
         run, stack = _caller_outside_steps()
         if not run or not stack or stack.has_package(*_PACKAGES_WITH_HELPERS):
             return
         is_in_workspace = any(map(run.is_in_workspace, [folder, *command.split()]))
-        for part in _COMMAND_SEPARATOR.split(command):
-            only_reads = _READING_COMMAND.match(part) and not re.search(r"(?<!2)>", part)
+        if is_shell:
+            command = _QUOTED.sub("''", command)
+        for part in _COMMAND_SEPARATOR.split(command) if is_shell else [command]:
+            is_redirected = is_shell and re.search(r"(?<!2)>", part)
+            only_reads = _READING_COMMAND.match(part) and not is_redirected
             is_set_up = is_in_workspace and _SET_UP_COMMAND.match(part)
             if part.strip() and not only_reads and not is_set_up:
                 # Name only the program, because its arguments may be secret.
@@ -110,14 +116,14 @@ class EffectCheck:
                 self._add(run, stack, "effect", f"runs the command {program!r}")
                 return
 
-    def note_sent_data(self, peer: object) -> None:
-        """Notes that data is sent through a socket. A pair of sockets has no `peer`."""
+    def record_sent_data(self, peer: object) -> None:
+        """Records that data is sent through a socket. A pair of sockets has no `peer`."""
         if peer:
             address = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else peer
-            self.note_unknown_call(f"sends data to {address}", unless_in=KNOWN_PACKAGES)
+            self.record_unknown_call(f"sends data to {address}", unless_in=WATCHED_SOCKET_USERS)
 
-    def note_unknown_call(self, action: str, *, unless_in: tuple[str, ...] = ()) -> None:
-        """Notes a call that may have an effect, unless one of these packages makes it."""
+    def record_unknown_call(self, action: str, *, unless_in: tuple[str, ...] = ()) -> None:
+        """Records a call that may have an effect, unless one of these packages makes it."""
         run, stack = _caller_outside_steps()
         # An event loop also sends for its clients, for example to complete a TLS handshake.
         if run and stack and (stack.places or stack.library) and not stack.has_package(*unless_in):
@@ -130,7 +136,7 @@ class EffectCheck:
         kind: FindingKind,
         action: str,
         *,
-        is_sql: bool = False,
+        may_share_transaction: bool = False,
     ) -> None:
         place = run.place_of(stack)
         if len(stack.places) > 1:  # The line may be in a helper that is also called in steps.
@@ -138,24 +144,24 @@ class EffectCheck:
         if kind == "effect" and self._before_effect:
             self._before_effect(run, place, action)
         section_id = run.enclosing_id
-        # A statement may share a transaction with the statements before it.
-        if kind == "effect" and not is_sql and not section_id:
-            self.note_later_call(run, "")
-        effect = _Effect(kind, action, place, section_id, run.checkpoint)
+        # A crash rolls back the earlier statements of a transaction, so they are not repeated.
+        if kind == "effect" and not may_share_transaction and not section_id:
+            self.record_later_call(run, "")
+        effect = _Effect(kind, action, place, section_id)
         self._pending.setdefault(run, []).append(effect)
 
     # -- What follows an effect --------------------------------------------------------------------
 
-    def note_later_call(self, run: WatchedRun, call_id: str) -> None:
+    def record_later_call(self, run: WatchedRun, call_id: str) -> None:
         """Reports the effects that a crash in this step or effect would have repeated."""
         for effect in self._take(run, lambda effect: is_inside(call_id, effect.section_id)):
             _report(run, effect, is_repeated=True)
 
-    def note_finished_section(self, run: WatchedRun, section_id: str) -> None:
+    def record_finished_section(self, run: WatchedRun, section_id: str) -> None:
         """Forgets the effects of a section that a replay skips from now on."""
         self._take(run, lambda effect: is_inside(effect.section_id, section_id))
 
-    def note_end(self, run: WatchedRun, *, will_run_again: bool) -> None:
+    def record_end(self, run: WatchedRun, *, will_run_again: bool) -> None:
         """Reports the remaining effects of a run."""
         for effect in self._take(run, lambda _: True):
             _report(run, effect, is_repeated=will_run_again)
@@ -165,8 +171,7 @@ class EffectCheck:
         taken = list(filter(matches, pending.copy()))
         for effect in taken:
             pending.remove(effect)
-        # A handler that has saved a new checkpoint skips the code before it.
-        return [effect for effect in taken if effect.checkpoint == run.checkpoint]
+        return taken
 
 
 def _report(run: WatchedRun, effect: _Effect, *, is_repeated: bool) -> None:
@@ -177,7 +182,7 @@ def _report(run: WatchedRun, effect: _Effect, *, is_repeated: bool) -> None:
         problem = f"A crash repeats it. {EFFECT_CURE}"
     else:
         problem = "No step follows, so only a crash at the very end would repeat it."
-    message = f"{effect.action} outside a step. {problem}"
+    message = f"{effect.action}{OUTSIDE_A_STEP}. {problem}"
     run.report(effect.kind, effect.place, message, is_fault=is_fault)
 
 

@@ -40,6 +40,7 @@ class _Write:
     step_id: str
     is_housekeeping: bool = False
     command_began_ms: int = 0
+    """When the command was started, or 0 if `path` is a file."""
 
 
 @dataclass
@@ -64,8 +65,8 @@ class FileCheck:
         self._left_behind: dict[str, str] = {}
         """Maps the temporary files that finished steps have left to the names of those steps."""
 
-    def note_temporary(self, path: str) -> None:
-        """Notes a file or folder with a random name."""
+    def record_temporary(self, path: str) -> None:
+        """Records a file or folder with a random name."""
         self._temporary.add(path)
 
     def _is_temporary(self, path: str) -> bool:
@@ -76,8 +77,8 @@ class FileCheck:
         is_new = run.is_in_workspace(path) or self._is_temporary(path)
         return is_new or path in self._runs[run].replaced or _is_disposable(path)
 
-    def note_write(self, path: str, *, is_emptied: bool = False) -> None:
-        """Notes that the caller writes a file."""
+    def record_write(self, path: str, *, is_emptied: bool = False) -> None:
+        """Records that the caller writes a file."""
         run = current_run()
         if run is None or run.is_in_workspace(path) or _is_disposable(path):
             return
@@ -89,14 +90,14 @@ class FileCheck:
             is_housekeeping = bool(stack.library and _HIDDEN.search(shown_path(path)))
             files.pending.append(_Write(path, run.place_of(stack), step_id, is_housekeeping))
 
-    def note_read(self, path: str) -> None:
+    def record_read(self, path: str) -> None:
         """Reports a temporary file that a finished step has left, and that is used later."""
         if (step := self._left_behind.get(path)) and (run := current_run()):
             message = f"reads {path}, which {step} wrote. Another machine will not have it. {_CURE}"
             run.report("file", run.place_of(CallStack()), message)
 
-    def note_command(self, folder: str) -> None:
-        """Notes that the caller starts a program, whose writes Python does not see."""
+    def record_command(self, folder: str) -> None:
+        """Records that the caller starts a program, whose writes Python does not see."""
         run = current_run()
         if run is None or not (step_id := run.enclosing_id) or (stack := CallStack()).is_harmless:
             return
@@ -104,7 +105,7 @@ class FileCheck:
             write = _Write(path, run.place_of(stack), step_id, command_began_ms=clock.now_ms())
             self._runs[run].pending.append(write)
 
-    def note_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
+    def record_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
         """Reports the files that a step or section leaves behind. `step` is its description."""
         files = self._runs[run]
         writes = [write for write in files.pending.copy() if is_inside(write.step_id, step_id)]
@@ -132,7 +133,10 @@ def _files_left_by(run: WatchedRun, write: _Write, written_in_python: set[str]) 
         return
     for path in islice(_visible_files(write.path), SCANNED_MAX):
         with suppress(OSError):
-            is_new = os.lstat(path).st_ctime * 1000 > write.command_began_ms - CLOCK_TICK_MS
+            status = os.lstat(path)
+            if os.path.samestat(status, os.fstat(2)):
+                continue  # The user has redirected the rehearsal's own output into this file.
+            is_new = status.st_ctime * 1000 > write.command_began_ms - CLOCK_TICK_MS
             is_known = path in written_in_python or run.is_in_workspace(path)
             if is_new and not is_known and not _is_disposable(path):
                 yield path

@@ -8,6 +8,8 @@ from typing import Any, ClassVar, Final, Literal
 from coordq.base.json_fields import JSONFields
 
 ACCEPTING_COMMENT: Final = "# coordq: replay-safe"
+OUTSIDE_A_STEP: Final = " outside a step"
+"""In the message about an effect, these words separate the call from its consequences."""
 FindingKind = Literal["effect", "connection", "file", "state", "replay", "other"]
 
 
@@ -23,7 +25,7 @@ class Finding(JSONFields):
     - "file": A file that a step has written outside the workspace.
     - "state": A value in the process that a step has changed, and that later code reads.
     - "replay": A replay in a new process that is held, fails or returns another result.
-    - "other": A library's own housekeeping, or a warning from the task's log.
+    - "other": A library's own housekeeping, a failed child, or a warning from the task's log.
     """
     file: str
     """The source file. Its path is relative if the file is inside the current folder."""
@@ -47,7 +49,7 @@ class Rehearsal(JSONFields):
     faults: list[Finding]
     notes: list[Finding]
     unfinished: str
-    """Why the task or one of its children did not reach its end, or "" if all of them did."""
+    """Why the task has not succeeded, or why one of its children has not ended. Otherwise ""."""
     unchecked: list[str]
     """A sentence for each check that was left out."""
     result: Any

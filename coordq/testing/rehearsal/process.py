@@ -103,9 +103,9 @@ def _replay(channel: Channel, target: str, send: Callable[[str, Finding], None])
 
     check = ReplayCheck(send)
     agents = _load(target, check, Watcher(send, prevent_effect))
-    _, tasks = channel.receive()
+    _, *tasks = channel.receive()
     with connect() as client:
-        asyncio.new_event_loop().run_until_complete(check.check(client, agents, tasks))
+        asyncio.new_event_loop().run_until_complete(check.check(client, agents, *tasks))
     channel.send("done")
 
 
@@ -113,9 +113,10 @@ def _load(target: str, outermost: Middleware, watcher: Watcher) -> list[Agent]:
     """Imports the application, and keeps it away from its own Redis and other servers."""
     watcher.install()
     private = {name: settings.get(name) for name in ("URL", "NAMESPACE", *settings.OTHER_SERVERS)}
+    settings.pinned.update(private)  # The import may read a .env file, and then connect.
     default_client.ignores_configure = True
     agents = load([target])
-    for name, value in private.items():  # The import may have read a .env file.
+    for name, value in private.items():  # Subprocesses get the settings from the environment.
         settings.export(name, value or "")
     default_client.worker_options.update(url=private["URL"], namespace=private["NAMESPACE"])
     for agent in agents:

@@ -45,6 +45,11 @@ class Reference:
     is_item: bool = False
     """Whether the slot is an item of `owner` rather than an attribute. A global variable is too."""
 
+    @property
+    def is_global(self) -> bool:
+        """Whether the expression starts with a global variable."""
+        return self.path()[0].is_item
+
     def path(self) -> list[Reference]:
         """Returns the references from the variable to this one, such as `self` and `self.notes`."""
         return [*self.outer.path(), self] if self.outer else [self]

@@ -57,21 +57,18 @@ class ReplayCheck(Middleware):
         return result
 
     async def check(
-        self, client: Client, agents: Sequence[Agent], tasks: Sequence[tuple[str, bool]]
+        self, client: Client, agents: Sequence[Agent], task_ids: list[str], with_effects: list[str]
     ) -> None:
-        """Replays tasks, which are given as (ID, whether the handler ends with an effect)."""
+        """Replays tasks. Those in `with_effects` end with an effect, and stop before it."""
         saved = [
-            (
-                client.tasks.get(task_id),
-                client.tasks.journal(task_id, show_secrets=True),
-                has_effect,
-            )
-            for task_id, has_effect in tasks
+            (client.tasks.get(task_id), client.tasks.journal(task_id, show_secrets=True))
+            for task_id in task_ids
         ]
         clients = ContextClients(client.engine.address, client.engine.shards)
         async with open_checker(agents, clients, timeout_s=TIMEOUT_S) as checker:
-            for task, journal, ends_with_effect in saved:
-                self._runs_to_end = task.state is TaskState.SUCCEEDED and not ends_with_effect
+            for task, journal in saved:
+                has_succeeded = task.state is TaskState.SUCCEEDED
+                self._runs_to_end = has_succeeded and task.id not in with_effects
                 self._run, self._result, self._has_raised = None, None, False
                 self._report(await checker.check(journal), task.result)
 
@@ -95,7 +92,7 @@ class ReplayCheck(Middleware):
             problem = "returns {}, but the first run returned {}".format(*_differing_parts(texts))
         else:
             return
-        message = f"a replay in a new process {problem}. {_CURE}"
+        message = f"a replay in a new process {problem}.{f' {_CURE}' if is_fault else ''}"
         run.report("replay", definition_of(run.handler), message, is_fault=is_fault)
 
 

@@ -17,6 +17,7 @@ from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.replay.order.dry_replay import DryReplay
 from coordq.work.handlers.replay.steps.steps import StepCall
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.journal.model import STEP
 
 # ruff: noqa: SLF001 - the checks read the internals of a context only through this module
 
@@ -51,10 +52,11 @@ class WatchedRun:
         """The state of the replay. Only the runs of the second process have one."""
         return cast("DryReplay", cast("Claim", self.ctx._claim).dry_replay)
 
-    @property
-    def checkpoint(self) -> object:
-        """The state that the handler has last passed to `ctx.checkpoint`."""
-        return self.ctx._checkpoints().state
+    def has_replayed(self, step_id: str) -> bool:
+        """Returns whether this run has got past a step or section that an earlier run stored."""
+        run = self.ctx._run
+        entry = run.journal.outcomes.get(f"{STEP} {step_id}") if run else None
+        return bool(run and entry and entry.number <= run.cancellation.replayed_until)
 
     def is_in_workspace(self, path: str) -> bool:
         """Returns whether an absolute path is inside the task's open workspace."""

@@ -40,7 +40,7 @@ TOOL_ID: Final = 4
 """An ID that Python does not reserve for debuggers, coverage or profilers."""
 VISITS_MAX: Final = 1000
 """How often a line is examined between the ends of two steps. The limit keeps loops fast."""
-_CURE: Final = "Return the value from the step instead, or keep it in a database."
+_CURE: Final = "Return the value from the step instead, or keep it in a shared database."
 
 
 @dataclass(eq=False)
@@ -114,15 +114,14 @@ class StateCheck:
                 _Line(run, self._tasks[run.ctx.task_id], frame).examine()
         return None
 
-    def note_restored(self, run: WatchedRun, owner: object, key: object, value: object) -> None:
+    def record_restored(self, run: WatchedRun, owner: object, key: object, value: object) -> None:
         """Forgets the changes to a member of `owner` and inside its value, which are stored."""
         inside = {id(one) for one in reachable(value, with_attributes=True)}
 
         def is_restored(slot: Slot, change: _Change) -> bool:
             is_member = slot[0] == id(owner) and (slot[1] == key or is_container(owner))
             # A replay restores a copy of the value, and not a module's variable that shares it.
-            is_global = change.reference.path()[0].is_item
-            return is_member or (slot[0] in inside and not is_global)
+            return is_member or (slot[0] in inside and not change.reference.is_global)
 
         task = self._tasks[run.ctx.task_id]
         with self._lock:
@@ -131,7 +130,7 @@ class StateCheck:
                     task.pending.pop(slot, None)
                     task.lost[slot[0]].pop(slot[1], None)
 
-    def note_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
+    def record_finished_step(self, run: WatchedRun, step_id: str, step: str) -> None:
         """Marks the changes of a step or section as lost. `step` is its description."""
         task = self._tasks[run.ctx.task_id]
         with self._lock:
@@ -143,16 +142,18 @@ class StateCheck:
             fillers = {code for change in changes.values() for code in _fillers_of(change)}
             for (owner, key), change in changes.items():
                 change.step = step
+                change.step_id = step_id
                 change.fillers = fillers & {code for code, _ in change.callers}
                 earlier = task.lost[owner].get(key)
                 is_changed = not are_same(change.before, change.reference.snapshot())
+                # Keep the first change for the report, unless it has only filled a cache.
                 if is_changed and (earlier is None or earlier.fillers):
                     task.lost[owner][key] = change
         self._visits.clear()
         if monitoring:
             monitoring.restart_events()
 
-    def note_end(self, run: WatchedRun) -> None:
+    def record_end(self, run: WatchedRun) -> None:
         """Prepares for the task's next run."""
         task = self._tasks[run.ctx.task_id]
         with self._lock:
@@ -170,14 +171,13 @@ def _lost_changes(task: _TaskChanges) -> list[tuple[Any, _Change]]:
 
 def _fillers_of(change: _Change) -> list[CodeType]:
     """Returns the functions that have tested a name before this change has assigned it."""
-    name = change.reference.name
-    return [
-        code
-        for code, line in change.callers
-        if change.may_fill
-        and source_file(code.co_filename).tested.get(code.co_firstlineno, {}).get(name, line + 1)
-        <= line
-    ]
+    fillers = []
+    for code, current_line in change.callers if change.may_fill else ():
+        tested = source_file(code.co_filename).tested.get(code.co_firstlineno, {})
+        line_of_test = tested.get(change.reference.name)
+        if line_of_test is not None and line_of_test <= current_line:
+            fillers.append(code)
+    return fillers
 
 
 class _Line:
@@ -210,14 +210,16 @@ class _Line:
         # A write needs its owner, but neither the old value nor the owner's other items.
         self._check_path([one for one in reference.path()[:-1] if not _is_created_on_use(one)])
         if reference.slot is not None:
-            self._note_write(use, reference, reference.slot)
+            self._record_write(use, reference, reference.slot)
 
     def _check_path(self, path: list[Reference], *, reads_content: bool = False) -> None:
         task = self._task
         if not task.lost and not task.lost_in_earlier_runs:
             return
         for reference in path:
-            found = [task.lost_in_earlier_runs.get(reference.alias)] if reads_content else []
+            earlier = task.lost_in_earlier_runs.get(reference.alias) if reads_content else None
+            # The first run also saw the old value before it reached the step.
+            found = [earlier if earlier and self._run.has_replayed(earlier.step_id) else None]
             if reference.slot is not None:
                 owner, key = reference.slot
                 changes = task.lost.get(owner, {})
@@ -240,7 +242,7 @@ class _Line:
             message = f"reads {reference.text}, {cause}. A replay skips that change. {_CURE}"
             self._run.report("state", self._place, message)
 
-    def _note_write(self, use: Use, reference: Reference, slot: Slot) -> None:
+    def _record_write(self, use: Use, reference: Reference, slot: Slot) -> None:
         task = self._task
         is_assignment = use.action == "assign"
         replaced = None

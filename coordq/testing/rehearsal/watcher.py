@@ -63,8 +63,8 @@ class Watcher(Middleware):
         finally:
             run.is_over = True
             has_failed = not isinstance(sys.exception(), ContinuedAsNew | None)
-            self._effects.note_end(run, will_run_again=has_failed or bool(stop_reason(ctx)))
-            self.state.note_end(run)
+            self._effects.record_end(run, will_run_again=has_failed or bool(stop_reason(ctx)))
+            self.state.record_end(run)
             if run.handler.declares_isolation:  # A worker would give the next task a new process.
                 os.chdir(START_FOLDER)
 
@@ -74,11 +74,11 @@ class Watcher(Middleware):
         if run is None:
             return
         description = describe_step(step)
-        self._effects.note_finished_section(run, step.id)
+        self._effects.record_finished_section(run, step.id)
         if not step.options.is_record:
-            self._effects.note_later_call(run, step.id)
-        self._files.note_finished_step(run, step.id, description)
-        self.state.note_finished_step(run, step.id, description)
+            self._effects.record_later_call(run, step.id)
+        self._files.record_finished_step(run, step.id, description)
+        self.state.record_finished_step(run, step.id, description)
         before, place = self._changed_folder.pop(step.id, ("", None))
         if place and before != str(Path.cwd()):
             message = f"changes the working directory in {description}. A replay skips that change"
@@ -87,35 +87,36 @@ class Watcher(Middleware):
     def on_value_stored(self, owner: object, key: object, value: object) -> None:
         """Tells the check of the state that a replay restores this value."""
         if run := current_run():
-            self.state.note_restored(run, owner, key, value)
+            self.state.record_restored(run, owner, key, value)
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         match event, args:
             case "open", [str() | bytes() | os.PathLike() as file, _, int(flags)]:
                 self._on_open(_absolute(file), flags)
             case "os.rename", [_, target, *_]:
-                self._files.note_write(_absolute(target), is_emptied=True)
+                self._files.record_write(_absolute(target), is_emptied=True)
             case "tempfile.mkstemp" | "tempfile.mkdtemp", [path]:
-                self._files.note_temporary(_absolute(path))
+                self._files.record_temporary(_absolute(path))
             case "subprocess.Popen", [_, words, folder, _]:
                 self._on_command(" ".join(map(os.fsdecode, words)), _absolute(folder or "."))
             case "os.system", [command]:
-                self._on_command(os.fsdecode(command), _absolute("."))
+                self._on_command(f"sh -c {os.fsdecode(command)}", _absolute("."))
             case "os.chdir", _ if (run := current_run()) and run.enclosing_id:
                 change = str(Path.cwd()), run.place_of(CallStack())
                 self._changed_folder.setdefault(run.enclosing_id, change)
 
     def _on_open(self, path: str, flags: int) -> None:
         if flags & os.O_APPEND:
-            self._effects.note_append(path)
+            self._effects.record_append(path)
         if not flags & os.O_TRUNC:
-            self._files.note_read(path)
+            self._files.record_read(path)
         if flags & (os.O_WRONLY | os.O_RDWR):
-            self._files.note_write(path, is_emptied=bool(flags & os.O_TRUNC))
+            self._files.record_write(path, is_emptied=bool(flags & os.O_TRUNC))
 
     def _on_command(self, command: str, folder: str) -> None:
-        self._effects.note_command(_SHELL.sub("", command), folder)
-        self._files.note_command(folder)
+        is_shell = bool(_SHELL.match(command))
+        self._effects.record_command(_SHELL.sub("", command), folder, is_shell=is_shell)
+        self._files.record_command(folder)
 
 
 def _absolute(path: Any) -> str:

@@ -36,17 +36,21 @@ def test_effects_of_the_standard_library_and_httpx(received: list[str]) -> None:
             with sqlite3.connect("shop.db") as database:
                 database.execute("create table if not exists sales (n)")
                 database.execute("-- a sale\\n insert into sales values (1)")  # fault: SQL INSERT
+                database.execute("insert into sales values (?)", ["or replace"])  # fault: INSERT
+            post("v1/research")  # fault: posts to
             subprocess.run("TOKEN=secret touch made", shell=True)  # fault: the command 'touch'
             os.system("ls > listing")  # fault: the command 'ls'
             await (await asyncio.create_subprocess_exec("touch", "x")).wait()  # fault: 'touch'
             with open("ledger.csv", "a") as ledger:  # fault: appends to ledger.csv
                 ledger.write("sale")
             await ctx.client.tasks.enqueue("other")  # fault: enqueues the task 'other'
+            await ctx.client.tasks.enqueue_many([("other", {})])  # fault: enqueues tasks
+            await ctx.checkpoint(1)
             return await ctx.step("answer", lambda: 42)
     """)
 
     paths = "POST /urllib", "PUT /secret", "DELETE /async", "POST /graphql", "POST /pool"
-    assert received == list(paths)
+    assert received == [*paths, "POST /v1/research"]
     assert Path("ledger.csv").read_text() == "sale"
     assert (report.ok, report.result) == (False, 42)
     assert "secret" not in str(report)
@@ -204,7 +208,14 @@ def test_right_code_has_no_finding(received: list[str]) -> None:
             httpx.get(f"{SERVICE}/read")
             httpx.post(f"{SERVICE}/v1/search")
             post("oauth/token")
-            post("accepted")  # coordq: replay-safe
+            post(
+                "accepted"
+            )  # coordq: replay-safe
+            subprocess.run(["grep", "-cE", "one|two > three", "app.py"])
+            subprocess.run("grep -cE 'one|two > three' app.py", shell=True)
+            with sqlite3.connect("shop.db") as database:
+                database.execute("create table if not exists seen (at primary key)")
+                database.execute("insert or replace into seen values (?)", ["12:00+00:00"])
             subprocess.run("git --version && ls | wc -l", shell=True)
             with sqlite3.connect(":memory:") as scratch:
                 scratch.execute("create table seen (n)")
@@ -237,6 +248,7 @@ def test_a_last_effect_is_a_note_and_is_not_repeated(received: list[str]) -> Non
 
     assert report.ok
     assert "only a crash at the very end" in report.notes[0].message
+    assert "its result was not checked" in str(report)
     assert received == ["POST /done"]
 
 

@@ -90,6 +90,7 @@ def test_state_that_is_read_after_a_wait() -> None:
         @agent.task
         def main(ctx: coordq.SyncContext):
             session = Session()
+            visitor = session.user
             ctx.step("log in", session.log_in)
             ctx.sleep(60)
             return ctx.step("greet", session.greet)

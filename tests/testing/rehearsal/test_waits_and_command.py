@@ -148,6 +148,7 @@ def test_the_applications_own_redis_is_not_used(
     report = rehearse_source(f"""
         os.environ["COORDQ_URL"] = {redis_server.url!r}
         coordq.configure(url={redis_server.url!r}, namespace={namespace!r})
+        client = coordq.connect()
 
         @agent.task
         def child():
@@ -157,10 +158,42 @@ def test_the_applications_own_redis_is_not_used(
         def main(ctx: coordq.SyncContext):
             ctx.step("delay", lambda: child.delay().id)
             ctx.step("connect", lambda: coordq.connect().tasks.enqueue("child").id)
+            ctx.step("module", lambda: client.tasks.enqueue("child").id)
     """)
 
     assert report.ok, report
     assert redis_server.ask("KEYS", f"*{namespace}*") == []
+
+
+def test_a_failed_child_is_a_note() -> None:
+    """The parent may well expect the failure."""
+    report = rehearse_source("""
+        @agent.task(max_attempts=1)
+        def child():
+            raise ValueError
+
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("start", lambda: child.delay().id)
+    """)
+
+    assert report.ok, report
+    assert "the task 'child' has failed" in report.notes[0].message
+
+
+def test_the_commands_own_output_is_not_a_file_of_the_task() -> None:
+    """The output goes into the folder that is examined after a step has run a program."""
+    write_application("""
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("greet", os.system, "echo hello")
+    """)
+    command = [sys.executable, "-m", "coordq", "rehearse", "app.py", "main"]
+
+    with Path("output.txt").open("w") as output:
+        done = subprocess.run(command, stdout=output, stderr=output, check=False, timeout=120)
+
+    assert done.returncode == 0, Path("output.txt").read_text()
 
 
 def test_wrong_input_is_rejected_before_anything_runs() -> None:
