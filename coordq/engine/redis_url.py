@@ -164,6 +164,8 @@ def parse(url: str | None = None, *, namespace: str | None = None, **objects: ob
         InvalidInput: If the URL is empty or not valid (`invalid-url`), or the namespace is not
             valid (`invalid-name`).
     """
+    if pinned := settings.pinned.get("URL"):
+        url, namespace, objects = pinned, None, {}
     url = _chosen_url(url)
     scheme, separator, _ = url.partition("://")
     if not separator or scheme not in SCHEMES:

@@ -337,7 +337,7 @@ class ToolChanges:
                     self._reject(path, value)
                     continue
                 for observer in observers:
-                    observer.on_value_stored(find_at(log.roots, path[:-1]), path[-1], value)
+                    observer.on_value_stored(value, find_at(log.roots, path[:-1]), path[-1])
             if patch and log.has_tool_without_step and not self._is_in_sub_agent:
                 raise unsupported(
                     f"Changing the context while {self._place} runs beside a non-durable tool",

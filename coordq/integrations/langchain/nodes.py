@@ -305,7 +305,7 @@ class NodeRun:
             patches = {name: changes.add_patch() for name, changes in self._changes.items()}
             record |= {name: found for name, found in patches.items() if found}
             for observer in observers:
-                observer.on_value_stored(None, None, [values, self.state])
+                observer.on_value_stored(self.state)
             await store_record(self.ctx, END, record, with_files=True)
         except (CoordqError, RecursionError) as error:
             if getattr(error, "code", "result-not-json") not in _CANNOT_BE_STORED:

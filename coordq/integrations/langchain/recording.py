@@ -37,6 +37,7 @@ from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.integrations.snapshots import is_inspected, members_of
 from coordq.integrations.tool_state import ValuesWithoutSecrets
 from coordq.work.handlers.current import is_on_handler_loop
+from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.spawn import value_digest
 
 _STEP_ROOT: Final = "step "
@@ -81,6 +82,8 @@ class Recording:
             # A router may pass what its node has just written to each of many `Send`s.
             codec.refer_to(position, value)
         effects = codec.dump(self.effects)
+        for observer in observers:
+            observer.on_value_stored(values)
         steps = [root for root in codec.used_roots if str(root).startswith(_STEP_ROOT)]
         uses = sorted(root.removeprefix(_STEP_ROOT) for root in steps)
         record = {"graph_values": dumped, "uses": uses, "graph_effects": effects}

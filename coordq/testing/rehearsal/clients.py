@@ -17,6 +17,7 @@ from coordq.base.import_hooks import when_imported
 
 if TYPE_CHECKING:
     from coordq.testing.rehearsal.effects import EffectCheck
+    from coordq.testing.rehearsal.reads import ReadCheck
 
 WATCHED_SOCKET_USERS: Final = (
     *("aiohttp", "http", "httpcore", "httpcore2", "httplib2", "smtplib", "urllib3"),
@@ -35,6 +36,7 @@ _SQL_WRITE: Final = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _SQL_STRING: Final = re.compile(r"'[^']*'")
+_SQL_TABLE: Final = re.compile(r"""\b(?:from|join|into|update)\s+["`]?([\w.]+)""")
 _SQL_UPSERT: Final = re.compile(
     r"\b(on conflict|on duplicate|or replace|or ignore|insert ignore|replace into)\b[^+]*$",
     re.IGNORECASE,
@@ -42,9 +44,9 @@ _SQL_UPSERT: Final = re.compile(
 """Matches a statement that is safe to repeat. An upsert with a `+` may increment a counter."""
 
 
-def watch_clients(check: EffectCheck) -> None:
-    """Tells `check` of each call before it is made. A client may be imported later."""
-    calls = _Calls(check)
+def watch_clients(check: EffectCheck, reads: ReadCheck) -> None:
+    """Tells the checks of each call before it is made. A client may be imported later."""
+    calls = _Calls(check, reads)
     queries = "execute", "executemany"
     watched: list[tuple[str, str, tuple[str, ...], Callable[..., None]]] = [
         # requests, urllib, httplib2 and boto3 all send through http.client.
@@ -86,24 +88,28 @@ def watch_clients(check: EffectCheck) -> None:
     ]
     for module, owner, names, before in watched:
         when_imported(module, partial(_wrap_all, owner, names, before))
-    sqlite3.connect = sqlite3.dbapi2.connect = partial(_connect_to_sqlite, sqlite3.connect, check)  # type: ignore[assignment]
+    sqlite3.connect = sqlite3.dbapi2.connect = partial(_connect_to_sqlite, sqlite3.connect, calls)  # type: ignore[assignment]
 
 
 class _Calls:
     """Reads the arguments of the clients' functions."""
 
-    def __init__(self, check: EffectCheck) -> None:
+    def __init__(self, check: EffectCheck, reads: ReadCheck) -> None:
         self._check = check
+        self._reads = reads
 
     def _request(self, method: str, url: object, body: object = None) -> None:
         parts = urlsplit(str(url))
         only_reads = _READING_PATH.search(parts.path) and not _GRAPHQL_MUTATION.search(str(body))
         # Name only the host, because the path of a webhook is a secret.
         host = parts.hostname or "a server"
-        if method.upper() == "POST" and not only_reads:
-            self._check.record_write(f"posts to {host}")
-        elif method.upper() in {"PUT", "PATCH", "DELETE"}:
-            self._check.record_write(f"sends a {method.upper()} request to {host}")
+        method = method.upper()
+        if method == "GET":
+            self._reads.record_read(f"{host}{parts.path}")
+        elif method in {"PUT", "PATCH", "DELETE"} or (method == "POST" and not only_reads):
+            self._reads.record_write(f"{host}{parts.path}")
+            verb = "posts" if method == "POST" else f"sends a {method} request"
+            self._check.record_write(f"{verb} to {host}")
 
     def http_client_request(self, connection: Any, method: str, url: str, **_: object) -> None:
         self._request(method, url if "://" in url else f"//{connection.host}{url}")
@@ -122,8 +128,28 @@ class _Calls:
         self._check.record_write("sends a mail")
 
     def sql(self, _cursor: object, query: object, *_: object, **__: object) -> None:
-        if action := _describe_sql_write(query):
+        statement = self._read_statement(query)
+        if action := _describe_sql_write(statement):
             self._check.record_write(action, may_share_transaction=True)
+
+    def sqlite(self, path: str, query: str) -> None:
+        statement = self._read_statement(query)
+        if _SQL_WRITE.match(statement):
+            self._check.record_sqlite_write(path, _describe_sql_write(statement))
+
+    def _read_statement(self, query: object) -> str:
+        """Records the tables that a query uses, and returns its text without the data in it."""
+        if isinstance(query, bytes):
+            query = query.decode(errors="replace")
+        text = query.as_string() if hasattr(query, "as_string") else str(query)
+        text = _SQL_STRING.sub("''", text)  # SQLite's trace includes the values of the parameters.
+        tables = _SQL_TABLE.findall(text.lower())
+        if tables and _SQL_WRITE.match(text):
+            self._reads.record_write(tables[0])
+        else:
+            for table in tables:
+                self._reads.record_read(table)
+        return text
 
     # SQLite's own trace sees the statements of these two too, and knows their file.
 
@@ -187,25 +213,16 @@ def _with_call_before(function: Callable[..., Any], before: Callable[..., None])
 
 
 def _connect_to_sqlite(
-    connect: Callable[..., sqlite3.Connection], check: EffectCheck, /, *args: Any, **kwargs: Any
+    connect: Callable[..., sqlite3.Connection], calls: _Calls, /, *args: Any, **kwargs: Any
 ) -> sqlite3.Connection:
     connection = connect(*args, **kwargs)
     path = connection.execute("pragma database_list").fetchone()[2]
-
-    def on_statement(statement: str) -> None:
-        if _SQL_WRITE.match(statement):
-            check.record_sqlite_write(path, _describe_sql_write(statement))
-
     if path:  # A database in memory has none.
-        connection.set_trace_callback(on_statement)
+        connection.set_trace_callback(partial(calls.sqlite, path))
     return connection
 
 
-def _describe_sql_write(query: object) -> str:
-    """Returns a phrase such as "runs an SQL INSERT", or "" if the query is safe to repeat."""
-    if isinstance(query, bytes):
-        query = query.decode(errors="replace")
-    text = query.as_string() if hasattr(query, "as_string") else str(query)
-    text = _SQL_STRING.sub("''", text)  # SQLite's trace includes the values of the parameters.
+def _describe_sql_write(text: str) -> str:
+    """Returns a phrase such as "runs an SQL INSERT", or "" if the statement is safe to repeat."""
     write = _SQL_WRITE.match(text)
     return f"runs an SQL {write[1].upper()}" if write and not _SQL_UPSERT.search(text) else ""

@@ -33,7 +33,8 @@ SKIPS_MAX: Final = 20
 """How many sleeps and delays are skipped. Without a limit, a loop could pay for calls forever."""
 STALLED_AFTER_S: Final = 15.0
 """How long the driver waits while no task runs, as when no loaded agent can run a child task."""
-EXIT_S: Final = 10.0
+EXIT_S: Final = 1.0
+"""How long the application may take to exit. After Ctrl-C, its task runs on until then."""
 _STOPPED: Final = "It stopped where a wait or a retry would have run a handler again."
 _RESULT_UNCHECKED: Final = (
     "The replay stopped before the last effect, so its result was not checked."
@@ -152,18 +153,22 @@ class _Driver:
             if task.id != task_id and task.state is TaskState.FAILED:
                 self._add_note(task, f"the task {task.name!r} has failed, and was not replayed")
         unchecked = [] if sys.version_info >= (3, 12) else [_STATE_UNCHECKED]
-        if obstacle := self._reason_not_to_replay() or self._replay(tasks):
+        refusal = self._reason_not_to_replay()
+        if obstacle := refusal or self._replay(tasks):
             unchecked.append(f"The replay in a new process was not checked. {obstacle}")
         elif self._tasks_with_effects:
             unchecked.append(_RESULT_UNCHECKED)
         faults = [finding for finding in self._findings.values() if finding.is_fault]
         notes = [finding for finding in self._findings.values() if not finding.is_fault]
-        if obstacle and not faults:
+        # A replay that stops at the handler's last effect has gone as far as it safely can.
+        if not faults and (refusal or (obstacle and not self._tasks_with_effects)):
             unfinished = unfinished or "The task was not replayed."
         return Rehearsal(faults, notes, unfinished, unchecked, main.result if main else None)
 
     def _wait_until_ready(self, channel: Channel, name: str) -> None:
         event, *values = self._receive(channel, None)
+        if event == "error":
+            raise InvalidInput(values[0], code=values[1])
         if event != "ready":
             raise invalid_agent(f"cannot load {self._target!r}: its process has exited.")
         (self._definitions,) = values
@@ -174,7 +179,7 @@ class _Driver:
     def _add_warnings_of(self, task: Task) -> None:
         for line in self._client.tasks.logs(task.id):
             if warning := line.partition("warning: ")[2]:
-                self._add_note(task, warning)
+                self._add_note(task, warning.removesuffix("."))
 
     def _add_note(self, task: Task, message: str) -> None:
         if definition := self._definitions.get(task.name):
@@ -184,8 +189,8 @@ class _Driver:
         """Keeps the tasks going. Returns "" when all have ended, or else why they have not."""
         versions: dict[str, int] = {}
         changed_at = clock.monotonic()
-        while (event := self._receive(channel, POLL_S)) != ["closed"]:
-            if event == ["again"]:
+        while (event := self._receive(channel, POLL_S)) in ([], ["again"]):
+            if event:
                 if self._reason_not_to_replay():
                     return _STOPPED
                 channel.send("continue")
@@ -202,7 +207,15 @@ class _Driver:
                 if reason := self._end_a_wait([task for task in tasks if not task.state.ended]):
                     return reason
                 versions = {}
-        return "The process that ran the task has exited."
+        return self._reason_for_exit(event)
+
+    def _reason_for_exit(self, event: list[Any]) -> str:
+        if event == ["closed"]:
+            return "The process that ran the task has exited."
+        running = [task for task in self._tasks() if task.state is TaskState.RUNNING]
+        steps = [step for task in running for step in self._client.tasks.steps(task.id)]
+        errors = [f"{one['type']}: {one['message']}" for step in steps for one in step.errors]
+        return " ".join([event[1], *errors[-1:]])
 
     def _end_a_wait(self, waiting: list[Task]) -> str:
         """Answers an approval, sends a signal or skips a sleep. Returns why not, if it cannot."""
@@ -268,7 +281,8 @@ class _Driver:
             return ""
         with self._process("replay") as channel:
             channel.send("tasks", ids, list(self._tasks_with_effects))
-            return "" if self._receive(channel, None) == ["done"] else "Its process has exited."
+            event, *reason = self._receive(channel, None)
+        return "Its process has exited." if event == "closed" else "".join(reason[:1])
 
     def _receive(self, channel: Channel, timeout_s: float | None) -> list[Any]:
         """Records findings and waits, and returns the first event of another kind."""
@@ -281,8 +295,6 @@ class _Driver:
                     self._timers.sleeping.discard(task_id)
                     if any(kind == "time" for kind, _ in waits):
                         self._timers.sleeping.add(task_id)
-                case ["error", message, code]:
-                    raise InvalidInput(message, code=code)
                 case event:
                     return event
 
@@ -324,7 +336,7 @@ class _Driver:
             yield channel
         finally:
             channel.close()
-            with suppress(subprocess.TimeoutExpired):
+            with suppress(subprocess.TimeoutExpired, KeyboardInterrupt):
                 process.wait(EXIT_S)
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)

@@ -11,15 +11,16 @@ import re
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NoReturn
 
 from coordq.base.handler_state import submitters
 from coordq.testing.rehearsal.call_stack import CallStack, Place, shown_path
 from coordq.testing.rehearsal.clients import WATCHED_SOCKET_USERS
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import OUTSIDE_A_STEP, FindingKind
-from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
+from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step, is_inside
 from coordq.work.handlers.replay.identity import current_step, running_task
+from coordq.work.handlers.replay.steps.steps import StepCall
 
 _READING_COMMAND: Final = re.compile(
     r"\s*(\S*/)?(\S+ (--version|--help|-V)\s*$"
@@ -38,7 +39,6 @@ _VARIABLES: Final = re.compile(r"^\s*(\w+=\S*\s+)*")
 """Matches the environment variables at the start of a shell command."""
 _PACKAGES_WITH_HELPERS: Final = ("ctypes", "joblib", "mcp", "platform", "playwright", "uuid")
 """The packages that start programs only to read from them, or to use them as servers."""
-EFFECT_CURE: Final = "Move the call into ctx.step or a tool."
 
 
 @dataclass(frozen=True)
@@ -55,15 +55,20 @@ class EffectCheck:
     """Collects the effects of each run.
 
     Args:
+        stop: Ends the rehearsal at once, for the reason that it is given.
         before_effect: Called just before each effect. The replay uses it to prevent the effect.
     """
 
     def __init__(
         self,
         files: FileCheck,
+        stop: Callable[[str], NoReturn],
         before_effect: Callable[[WatchedRun, Place, str], None] | None = None,
     ) -> None:
         self._files = files
+        self._stop = stop
+        self._writing_steps: dict[tuple[str, str], StepCall] = {}
+        """The latest attempt of each step that has had an effect, by the task's and its own ID."""
         self._before_effect = before_effect
         self._pending: dict[WatchedRun, list[_Effect]] = {}
 
@@ -71,10 +76,24 @@ class EffectCheck:
 
     def record_write(self, action: str, *, may_share_transaction: bool = False) -> None:
         """Records a call that changes something elsewhere, such as "posts to slack.com"."""
-        run, stack = _caller_outside_steps()
+        self._prevent_paid_retry()
+        run, stack = caller_outside_steps()
         # An MCP client posts to open its session. `record_unknown_call` gets the calls of tools.
         if run and stack and not stack.library.startswith("mcp."):
             self._add(run, stack, "effect", action, may_share_transaction=may_share_transaction)
+
+    def _prevent_paid_retry(self) -> None:
+        """Stops at the retry of a step that has failed after an effect, as after a model call."""
+        run, step = current_run(), current_step.get()
+        if run is None or step is None or (stack := CallStack()).is_harmless:
+            return
+        if not step.options.changes_files:
+            return  # This is an adapter's model call, which fails if the provider has not answered.
+        earlier = self._writing_steps.get((run.ctx.task_id, step.id), step)
+        self._writing_steps[run.ctx.task_id, step.id] = step
+        if earlier is not step and earlier.is_abandoned:
+            problem = f"its retry would repeat the call at {run.place_of(stack)}"
+            self._stop(f"An attempt of {describe_step(step)} has failed, and {problem}.")
 
     def record_sqlite_write(self, path: str, action: str) -> None:
         """Records a change of an SQLite file. `action` is "" if the change is safe to repeat."""
@@ -89,10 +108,12 @@ class EffectCheck:
         )
 
     def _record_file_effect(self, path: str, action: str, *, may_share_transaction: bool) -> None:
-        run, stack = _caller_outside_steps()
+        run, stack = caller_outside_steps()
         if not run or not stack or self._files.is_safe_to_extend(run, path):
             return
-        if stack.library:
+        if stack.library and action.endswith("INSERT"):  # The row may be the user's data.
+            self._add(run, stack, "connection", f"{action} through {stack.library}")
+        elif stack.library:
             message = f"{stack.library} {action} outside a step, probably for its own housekeeping."
             run.report("other", run.place_of(stack), message, is_fault=False)
         else:
@@ -100,7 +121,7 @@ class EffectCheck:
 
     def record_command(self, command: str, folder: str, *, is_shell: bool) -> None:
         """Records that a program or a shell command is started in a folder."""
-        run, stack = _caller_outside_steps()
+        run, stack = caller_outside_steps()
         if not run or not stack or stack.has_package(*_PACKAGES_WITH_HELPERS):
             return
         is_in_workspace = any(map(run.is_in_workspace, [folder, *command.split()]))
@@ -124,7 +145,7 @@ class EffectCheck:
 
     def record_unknown_call(self, action: str, *, unless_in: tuple[str, ...] = ()) -> None:
         """Records a call that may have an effect, unless one of these packages makes it."""
-        run, stack = _caller_outside_steps()
+        run, stack = caller_outside_steps()
         # An event loop also sends for its clients, for example to complete a TLS handshake.
         if run and stack and (stack.places or stack.library) and not stack.has_package(*unless_in):
             self._add(run, stack, "connection", action)
@@ -174,19 +195,26 @@ class EffectCheck:
         return taken
 
 
+def cure_for(action: str) -> str:
+    """Returns the advice for an effect outside steps."""
+    if action.startswith("appends"):
+        return "Move the call into ctx.step or a tool, and the file into ctx.workspace()."
+    return "Move the call into ctx.step or a tool."
+
+
 def _report(run: WatchedRun, effect: _Effect, *, is_repeated: bool) -> None:
     is_fault = is_repeated and effect.kind == "effect"
     if effect.kind == "connection":
-        problem = "coordq cannot tell whether that changes anything. If so, move it into a step."
+        problem = "coordq cannot tell whether that is safe to repeat. If not, move it into a step."
     elif is_repeated:
-        problem = f"A crash repeats it. {EFFECT_CURE}"
+        problem = f"A crash repeats it. {cure_for(effect.action)}"
     else:
         problem = "No step follows, so only a crash at the very end would repeat it."
     message = f"{effect.action}{OUTSIDE_A_STEP}. {problem}"
     run.report(effect.kind, effect.place, message, is_fault=is_fault)
 
 
-def _caller_outside_steps() -> tuple[WatchedRun, CallStack] | tuple[None, None]:
+def caller_outside_steps() -> tuple[WatchedRun, CallStack] | tuple[None, None]:
     """Returns the run and the stack of the caller, if a replay would make the same call."""
     run = current_run()
     if run is None or current_step.get() is not None:

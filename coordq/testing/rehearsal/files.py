@@ -28,7 +28,7 @@ _DISPOSABLE: Final = re.compile(
 )
 """Matches the paths of devices, logs, locks and caches."""
 _HIDDEN: Final = re.compile(r"(^|/)\.")
-_CURE: Final = "Write into ctx.workspace(), or into storage that all workers share."
+_CURE: Final = "Write into ctx.workspace(). If all workers share the disk, set check_files=False."
 
 
 @dataclass(frozen=True)

@@ -21,10 +21,10 @@ class Finding(JSONFields):
     """What was found.
 
     - "effect": A write outside steps, such as a POST request, an SQL statement or a command.
-    - "connection": Data sent outside steps, in a protocol that coordq does not know.
+    - "connection": A call outside steps that may be an effect, as in an unknown protocol.
     - "file": A file that a step has written outside the workspace.
     - "state": A value in the process that a step has changed, and that later code reads.
-    - "replay": A replay in a new process that is held, fails or returns another result.
+    - "replay": A replay in a new process that is held, fails, or gets other data or results.
     - "other": A library's own housekeeping, a failed child, or a warning from the task's log.
     """
     file: str
@@ -65,6 +65,7 @@ class Rehearsal(JSONFields):
         if self.unfinished:
             lines.append(f"The rehearsal did not finish. {self.unfinished}")
         if self.faults:
+            lines.append("Fix the faults, and rehearse again.")
             lines.append(f"If a reported line is safe, add `{ACCEPTING_COMMENT}` to it.")
         if self.ok:
             lines.append("The task succeeded, and the rehearsal found no fault.")

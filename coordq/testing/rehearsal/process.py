@@ -10,6 +10,7 @@ import asyncio
 import queue
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn
 
 from coordq.base import settings
@@ -18,7 +19,7 @@ from coordq.errors import CoordqError
 from coordq.testing.in_process_worker import InProcessWorker
 from coordq.testing.rehearsal.call_stack import Place, own_packages, shown_path
 from coordq.testing.rehearsal.channel import Channel
-from coordq.testing.rehearsal.effects import EFFECT_CURE
+from coordq.testing.rehearsal.effects import cure_for
 from coordq.testing.rehearsal.model import Finding
 from coordq.testing.rehearsal.replay import ReplayCheck
 from coordq.testing.rehearsal.run import WatchedRun, definition_of
@@ -77,8 +78,13 @@ def main(mode: str, target: str, descriptor: str) -> NoReturn:
     exit_now(0)  # The application may have threads that never end.
 
 
+def _stop(channel: Channel, reason: str) -> NoReturn:
+    channel.send("stopped", reason)
+    exit_now(0)  # An exception would not do, because the application might catch it.
+
+
 def _serve(channel: Channel, target: str, send: Callable[[str, Finding], None]) -> None:
-    watcher = Watcher(send)
+    watcher = Watcher(send, partial(_stop, channel))
     gate = _Gate(channel)
     agents = _load(target, gate, watcher)
     if monitoring:
@@ -95,14 +101,17 @@ def _serve(channel: Channel, target: str, send: Callable[[str, Finding], None]) 
 
 
 def _replay(channel: Channel, target: str, send: Callable[[str, Finding], None]) -> None:
+    stop = partial(_stop, channel)
+
     def prevent_effect(run: WatchedRun, place: Place, action: str) -> NoReturn:
-        problem = "but only in a replay, which was stopped there"
-        run.report("replay", place, f"{action} outside a step, {problem}. {EFFECT_CURE}")
-        channel.send("done")
-        exit_now(0)  # An exception would not do, because the application might catch it.
+        # After the replay has reached its end, the effect is in a `finally` block.
+        if not run.dry_replay.is_complete:
+            problem = "A replay reached this call, and was stopped there"
+            run.report("replay", place, f"{action} outside a step. {problem}. {cure_for(action)}")
+        stop(f"It stopped before the effect at {place}.")
 
     check = ReplayCheck(send)
-    agents = _load(target, check, Watcher(send, prevent_effect))
+    agents = _load(target, check, Watcher(send, stop, prevent_effect))
     _, *tasks = channel.receive()
     with connect() as client:
         asyncio.new_event_loop().run_until_complete(check.check(client, agents, *tasks))

@@ -28,7 +28,10 @@ _TIMES: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches timestamps and durations, which differ between runs without doing harm."""
-_CURE: Final = "Get the time, random values and data from elsewhere in ctx.step."
+_CURE: Final = (
+    "Get the time, random values and data from elsewhere in ctx.step, and turn off a framework's "
+    "own memory."
+)
 
 
 class ReplayCheck(Middleware):

@@ -11,6 +11,8 @@ because that call would fill the value again after a crash.
 
 from __future__ import annotations
 
+import dis
+import re
 import sys
 import threading
 from collections import Counter, defaultdict
@@ -20,7 +22,7 @@ from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from coordq.testing.rehearsal.call_stack import Place, is_own
+from coordq.testing.rehearsal.call_stack import CallStack, Place, is_own
 from coordq.testing.rehearsal.references import (
     CONTENT,
     Reference,
@@ -36,10 +38,15 @@ from coordq.work.worker.child.startup.release_hash import file_of
 
 monitoring: Final[Any] = getattr(sys, "monitoring", None)
 """None on Python 3.11."""
-TOOL_ID: Final = 4
-"""An ID that Python does not reserve for debuggers, coverage or profilers."""
+TOOL_ID: Final = 3
+"""An ID that Python does not reserve for debuggers, coverage or profilers. ddtrace takes 4."""
 VISITS_MAX: Final = 1000
 """How often a line is examined between the ends of two steps. The limit keeps loops fast."""
+DEEP_VISITS_MAX: Final = 5
+"""In how many of those visits the check also searches the containers that the line reads."""
+_INTERPRETED: Final = re.compile(r"<(?!frozen)")
+"""Matches the file names of code that was compiled from a string, such as `<string>`."""
+_EXEC_CURE: Final = "Give each call a new interpreter, and keep its data in ctx.workspace()."
 _CURE: Final = "Return the value from the step instead, or keep it in a shared database."
 
 
@@ -59,6 +66,7 @@ class _Change:
     """The description of the step, once it has finished."""
     fillers: set[CodeType] = field(default_factory=set)
     """The functions that would repeat the change in a new process."""
+    is_reported: bool = False
 
 
 @dataclass
@@ -76,6 +84,8 @@ class _TaskChanges:
     """Maps the `id()` of a new object to that object and the step that has created it."""
     assigning: dict[FrameType, list[Slot]] = field(default_factory=dict)
     """The slots that the current line of each frame outside steps assigns, when it ends."""
+    interpreted: dict[tuple[int, str], tuple[object, str]] = field(default_factory=dict)
+    """Maps each namespace's `id()` and variable that `exec` has set to the namespace and step."""
 
 
 class StateCheck:
@@ -96,6 +106,8 @@ class StateCheck:
     def _on_call(self, code: CodeType, _offset: int) -> object:
         if is_own(code.co_filename) and code.co_flags & CO_OPTIMIZED:
             monitoring.set_local_events(TOOL_ID, code, monitoring.events.LINE)
+        if code.co_name == "<module>" and _INTERPRETED.match(code.co_filename):
+            self._on_interpreted_code(code, sys._getframe(1).f_locals)  # noqa: SLF001 - documented API
         if code.co_name != "__init__" or not code.co_argcount:
             return monitoring.DISABLE
         if (run := current_run()) and (step_id := run.enclosing_id):
@@ -104,6 +116,21 @@ class StateCheck:
                 self._tasks[run.ctx.task_id].created_in[id(instance)] = instance, step_id
         return None
 
+    def _on_interpreted_code(self, code: CodeType, namespace: object) -> None:
+        """Reports code that a tool passes to `exec`, if it uses a variable of an earlier step."""
+        if not (run := current_run()) or not run.enclosing_id:
+            return
+        setters = self._tasks[run.ctx.task_id].interpreted
+        for instruction in dis.get_instructions(code):
+            if instruction.opname == "STORE_NAME":
+                setters[id(namespace), instruction.argval] = namespace, run.enclosing_id
+            elif instruction.opname == "LOAD_NAME":
+                _, step_id = setters.get((id(namespace), instruction.argval), (None, ""))
+                if not is_inside(run.enclosing_id, step_id):
+                    problem = f"uses the variable {instruction.argval} of an earlier step"
+                    message = f"runs code that {problem}. A replay skips that step. {_EXEC_CURE}"
+                    run.report("state", run.place_of(CallStack()), message)
+
     def _on_line(self, code: CodeType, number: int) -> object:
         self._visits[code, number] += 1
         if self._visits[code, number] > VISITS_MAX:
@@ -111,7 +138,8 @@ class StateCheck:
         if run := current_run():
             frame = sys._getframe(1)  # noqa: SLF001 - documented API
             with self._lock:
-                _Line(run, self._tasks[run.ctx.task_id], frame).examine()
+                is_deep = self._visits[code, number] <= DEEP_VISITS_MAX
+                _Line(run, self._tasks[run.ctx.task_id], frame, is_deep=is_deep).examine()
         return None
 
     def record_restored(self, run: WatchedRun, owner: object, key: object, value: object) -> None:
@@ -161,7 +189,9 @@ class StateCheck:
                 if change.reference.alias:
                     task.lost_in_earlier_runs[change.reference.alias] = change
             self._tasks[run.ctx.task_id] = _TaskChanges(
-                lost=task.lost, lost_in_earlier_runs=task.lost_in_earlier_runs
+                lost=task.lost,
+                lost_in_earlier_runs=task.lost_in_earlier_runs,
+                interpreted=task.interpreted,
             )
 
 
@@ -183,7 +213,10 @@ def _fillers_of(change: _Change) -> list[CodeType]:
 class _Line:
     """A line of the application that is about to run."""
 
-    def __init__(self, run: WatchedRun, task: _TaskChanges, frame: FrameType) -> None:
+    def __init__(
+        self, run: WatchedRun, task: _TaskChanges, frame: FrameType, *, is_deep: bool
+    ) -> None:
+        self._is_deep = is_deep
         self._run = run
         self._task = task
         self._frame = frame
@@ -198,6 +231,8 @@ class _Line:
         for owner, key in task.assigning.pop(self._frame, ()):
             task.lost[owner].pop(key, None)
         for use in source_file(self._place.path).uses.get(self._place.line, ()):
+            if use.action == "assign" and self._frame.f_code.co_name == "<lambda>":
+                continue  # The assignment belongs to the code around the lambda, on the same line.
             if reference := resolve(use.expression, self._frame):
                 self._examine_use(use, reference)
 
@@ -226,7 +261,7 @@ class _Line:
                 found += changes.values() if key is CONTENT else map(changes.get, [key, CONTENT])
                 if isinstance(key, str) and not reference.is_item:  # It may belong to the class.
                     found.append(task.lost.get(id(type(reference.owner)), {}).get(key))
-            if reads_content and reference is path[-1] and is_container(reference.value):
+            if reads_content and self._is_deep and reference is path[-1]:
                 for inner in filter(
                     is_container, reachable(reference.value, with_attributes=False)
                 ):
@@ -237,7 +272,10 @@ class _Line:
     def _report(self, reference: Reference, change: _Change) -> None:
         callers = [one for code in change.fillers for one in self._task.called_in.get(code, ())]
         is_filled_again = any(is_inside(self._step_id, caller) for caller in callers)
-        if not is_filled_again and not change.place.is_accepted:
+        # A changed value may be passed through many lines, but the change needs only one fix.
+        is_new = not change.is_reported and not self._place.is_accepted
+        if is_new and not is_filled_again and not change.place.is_accepted:
+            change.is_reported = True
             cause = f"which {change.step} changed at {change.place}"
             message = f"reads {reference.text}, {cause}. A replay skips that change. {_CURE}"
             self._run.report("state", self._place, message)

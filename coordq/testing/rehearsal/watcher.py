@@ -7,13 +7,14 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place
 from coordq.testing.rehearsal.clients import watch_clients
 from coordq.testing.rehearsal.effects import EffectCheck
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import Finding
+from coordq.testing.rehearsal.reads import ReadCheck
 from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step, watched_run
 from coordq.testing.rehearsal.state import StateCheck
 from coordq.work.handlers.context import Context
@@ -31,17 +32,20 @@ class Watcher(Middleware):
 
     Args:
         send: Called with the ID of a task and a finding.
+        stop: Ends the rehearsal at once, for the reason that it is given.
         before_effect: Called just before each effect outside steps.
     """
 
     def __init__(
         self,
         send: Callable[[str, Finding], None],
+        stop: Callable[[str], NoReturn],
         before_effect: Callable[[WatchedRun, Place, str], None] | None = None,
     ) -> None:
         self._send = send
         self._files = FileCheck()
-        self._effects = EffectCheck(self._files, before_effect)
+        self._effects = EffectCheck(self._files, stop, before_effect)
+        self._reads = ReadCheck()
         self.state = StateCheck()
         self._runs: dict[str, WatchedRun] = {}
         self._changed_folder: dict[str, tuple[str, Place]] = {}
@@ -50,7 +54,7 @@ class Watcher(Middleware):
     def install(self) -> None:
         """Installs the hooks, which stay for the life of the process."""
         observer.observers.append(self)
-        watch_clients(self._effects)
+        watch_clients(self._effects, self._reads)
         sys.addaudithook(self._on_audit_event)
 
     async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
@@ -77,6 +81,7 @@ class Watcher(Middleware):
         self._effects.record_finished_section(run, step.id)
         if not step.options.is_record:
             self._effects.record_later_call(run, step.id)
+            self._reads.record_finished_step(run, step.id)
         self._files.record_finished_step(run, step.id, description)
         self.state.record_finished_step(run, step.id, description)
         before, place = self._changed_folder.pop(step.id, ("", None))
@@ -84,7 +89,7 @@ class Watcher(Middleware):
             message = f"changes the working directory in {description}. A replay skips that change"
             run.report("state", place, f"{message}. Change the directory outside steps.")
 
-    def on_value_stored(self, owner: object, key: object, value: object) -> None:
+    def on_value_stored(self, value: object, owner: object = None, key: object = None) -> None:
         """Tells the check of the state that a replay restores this value."""
         if run := current_run():
             self.state.record_restored(run, owner, key, value)

@@ -266,6 +266,58 @@ def test_it_stops_before_a_wait_or_retry_repeats_an_effect(received: list[str], 
     assert received == ["POST /once"]
 
 
+def test_a_last_effect_in_a_finally_block_is_a_note_too(received: list[str]) -> None:
+    """The end of the replay runs that block."""
+    report = rehearse_source("""
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            try:
+                return ctx.step("answer", lambda: 42)
+            finally:
+                post("done")
+    """)
+
+    assert report.ok, report
+    assert received == ["POST /done"]
+
+
+def test_a_step_that_fails_after_a_paid_call_is_not_retried(received: list[str]) -> None:
+    """A worker would make the call nine times."""
+    report = rehearse_source("""
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("ask", lambda: post("model").contnet)
+    """)
+
+    assert "the step 'ask' has failed, and its retry would repeat the call" in report.unfinished
+    assert "contnet" in report.unfinished
+    assert received == ["POST /model"]
+
+
+@pytest.mark.usefixtures("received")
+def test_data_that_a_step_changes_after_the_handler_has_read_it() -> None:
+    """The last step may change such data, since no step would get the other input."""
+    rehearse_source("""
+        import httpx, sqlite3
+        database = sqlite3.connect("chat.db", check_same_thread=False, isolation_level=None)
+        for table in ("messages", "users"):
+            database.execute(f"create table if not exists {table} (text)")
+
+        def insert(table):
+            database.execute(f"insert into {table} values ('Hi')")
+
+        @agent.task(check_files=False)
+        def main(ctx: coordq.SyncContext):
+            database.execute("select * from messages").fetchall()  # fault: a replay reads
+            database.execute("select * from users").fetchall()
+            httpx.get(f"{SERVICE}/history?chat=7")  # fault: a replay reads
+            httpx.get(f"{SERVICE}/settings")
+            ctx.step("store", insert, "messages")
+            ctx.step("store", post, "history")
+            ctx.step("finish", insert, "users")
+    """)
+
+
 def test_an_effect_that_only_a_replay_makes_is_prevented(received: list[str]) -> None:
     """The replay ends at the effect, even if the application catches all exceptions."""
     rehearse_source("""
@@ -275,7 +327,7 @@ def test_an_effect_that_only_a_replay_makes_is_prevented(received: list[str]) ->
             Path("marker").touch()
             if is_replay:
                 try:
-                    post("surprise")  # fault: only in a replay
+                    post("surprise")  # fault: A replay reached this call
                 except BaseException:
                     post("again")
             ctx.step("answer", lambda: 42)

@@ -133,6 +133,7 @@ def test_the_nodes_of_a_graph(provider: LocalProvider, received: list[str]) -> N
 
     report = rehearse_source("""
         from typing import TypedDict
+        from langchain_core.tools import tool
         from langchain_openai import ChatOpenAI
         from langgraph.graph import START, StateGraph
         from coordq.integrations.langchain import run_agent
@@ -140,7 +141,16 @@ def test_the_nodes_of_a_graph(provider: LocalProvider, received: list[str]) -> N
         class State(TypedDict):
             notes: list
 
+        @tool
+        def measure(text: str):
+            "Returns a dict that it has changed."
+            sizes = {}
+            sizes["text"] = len(text)
+            return sizes
+
         def collect(state):
+            sizes = measure.invoke({"text": "a"})
+            assert sizes == {"text": 1}
             state["notes"].append(ChatOpenAI().invoke("first").text)
             post("after")
             return state

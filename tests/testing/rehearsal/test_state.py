@@ -48,6 +48,7 @@ def test_each_kind_of_lost_state() -> None:
         def read():
             name = project  # fault: reads project, which the step 'change' changed
             count = len(notes)  # fault: reads notes
+            count += len(notes)
             return name, count, json.dumps(settings)  # fault: reads settings
 
         @agent.task
@@ -71,6 +72,26 @@ def test_each_kind_of_lost_state() -> None:
             ctx.step("report", report)
             ctx.step("extend", lambda items: items.append(1), history)
             ctx.step("count", len, history)  # fault: reads history
+    """)
+
+
+@needs_state_check
+def test_variables_of_an_interpreter() -> None:
+    """Each kind of call has its own line here, so that the wrong one stands out."""
+    rehearse_source("""
+        variables = {"given": 1}
+
+        def run_alone(code):
+            exec(code, variables)
+
+        def run_later(code):
+            exec(code, variables)  # fault: uses the variable rows of an earlier step
+
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("load", run_alone, "import json; rows = [given]; len(rows)")
+            ctx.step("load again", run_alone, "import json; rows = json.loads('[2]')")
+            ctx.step("sum", run_later, "sum(rows)")
     """)
 
 

@@ -148,7 +148,7 @@ def test_the_applications_own_redis_is_not_used(
     report = rehearse_source(f"""
         os.environ["COORDQ_URL"] = {redis_server.url!r}
         coordq.configure(url={redis_server.url!r}, namespace={namespace!r})
-        client = coordq.connect()
+        client = coordq.connect({redis_server.url!r}, namespace={namespace!r})
 
         @agent.task
         def child():

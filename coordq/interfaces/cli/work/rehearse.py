@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from signal import SIGHUP, SIGTERM, default_int_handler
+from signal import signal as on_signal
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -66,6 +68,8 @@ def rehearse_command(
     )
     warning = f"Running {task} once for real, with its model calls, tools and other effects."
     print_text(warning, err=True)
+    for number in (SIGTERM, SIGHUP):  # Clean up the processes and the folder, as after Ctrl-C.
+        on_signal(number, default_int_handler)
     report = run_rehearsal(target, task, arguments, options, answers)
     cli.print(report, *str(report).split("\n"))
     raise click.exceptions.Exit(0 if report.ok else 1)

@@ -14,7 +14,7 @@ class ReplayObserver(Protocol):
     def on_step_stored(self, step: StepCall) -> None:
         """Called when the outcome of a step, or a record of a section, is about to be stored."""
 
-    def on_value_stored(self, owner: object, key: object, value: object) -> None:
+    def on_value_stored(self, value: object, owner: object = None, key: object = None) -> None:
         """Called when an adapter stores a value, which is the member `key` of `owner` if given."""
 
 
