@@ -87,7 +87,7 @@ def watch_clients(check: EffectCheck, reads: ReadCheck) -> None:
         ("ssl", "SSLSocket", ("send",), calls.socket),
     ]
     for module, owner, names, before in watched:
-        when_imported(module, partial(_wrap_all, owner, names, before))
+        when_imported(module, partial(wrap_all, owner, names, before))
     sqlite3.connect = sqlite3.dbapi2.connect = partial(_connect_to_sqlite, sqlite3.connect, calls)  # type: ignore[assignment]
 
 
@@ -188,9 +188,10 @@ class _Calls:
         self._check.record_sent_data(connection.getpeername())
 
 
-def _wrap_all(
+def wrap_all(
     owner_name: str, names: tuple[str, ...], before: Callable[..., None], module: Any
 ) -> None:
+    """Makes these functions of a module's class call `before` first, with their arguments."""
     # Another release of the client may lack a function. Its import must still succeed.
     with suppress(AttributeError):
         owner = attrgetter(owner_name)(module) if owner_name else module

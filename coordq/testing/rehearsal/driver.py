@@ -204,7 +204,9 @@ class _Driver:
             elif all(state.ended for state in states):
                 return ""
             elif TaskState.READY not in states or clock.monotonic() - changed_at > STALLED_AFTER_S:
-                if reason := self._end_a_wait([task for task in tasks if not task.state.ended]):
+                reason = self._end_a_wait([task for task in tasks if not task.state.ended])
+                # A short delay may have ended by itself meanwhile.
+                if reason and versions == {task.id: task.version for task in self._tasks()}:
                     return reason
                 versions = {}
         return self._reason_for_exit(event)
@@ -237,11 +239,12 @@ class _Driver:
     def _skip_time(self) -> bool:
         """Ends the next sleep or delay. Returns False if there is none, or enough were skipped."""
         engine = self._client.engine
-        if self._skips == SKIPS_MAX or not self._timers.skip_to_next(engine, with_timeouts=False):
+        if self._skips == SKIPS_MAX:
             return False
-        self._skips += 1
-        engine.run(promote_due(0))  # The worker does not know that the timer has moved.
-        return True
+        has_skipped = self._timers.skip_to_next(engine, with_timeouts=False)
+        self._skips += has_skipped
+        engine.run(promote_due(0))  # The worker may not know yet that a timer is due.
+        return has_skipped
 
     def _answer(self, request: ApprovalRequest) -> bool:
         """Approves or rejects a request. Returns False if the caller leaves it open."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place
-from coordq.testing.rehearsal.clients import watch_clients
+from coordq.testing.rehearsal.clients import watch_clients, wrap_all
 from coordq.testing.rehearsal.effects import EffectCheck
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import Finding
@@ -50,11 +51,14 @@ class Watcher(Middleware):
         self._runs: dict[str, WatchedRun] = {}
         self._changed_folder: dict[str, tuple[str, Place]] = {}
         """Maps each step that has called `os.chdir` to the folder before, and to the line."""
+        self._processes: dict[str, list[tuple[Any, Place]]] = {}
+        """The `Popen` objects that the application has created in each step, with their lines."""
 
     def install(self) -> None:
         """Installs the hooks, which stay for the life of the process."""
         observer.observers.append(self)
         watch_clients(self._effects, self._reads)
+        wrap_all("Popen", ("__init__",), self._on_new_process, subprocess)
         sys.addaudithook(self._on_audit_event)
 
     async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
@@ -88,6 +92,15 @@ class Watcher(Middleware):
         if place and before != str(Path.cwd()):
             message = f"changes the working directory in {description}. A replay skips that change"
             run.report("state", place, f"{message}. Change the directory outside steps.")
+        for process, start in self._processes.pop(step.id, ()):
+            if _is_running(process):
+                message = f"leaves a process running after {description}. A replay will not have it"
+                run.report("state", start, f"{message}. Start, use and stop it in one step.")
+
+    def _on_new_process(self, process: object, *_: object, **__: object) -> None:
+        run = current_run()
+        if run and run.enclosing_id and not (stack := CallStack()).library:
+            self._processes.setdefault(run.enclosing_id, []).append((process, run.place_of(stack)))
 
     def on_value_stored(self, value: object, owner: object = None, key: object = None) -> None:
         """Tells the check of the state that a replay restores this value."""
@@ -122,6 +135,14 @@ class Watcher(Middleware):
         is_shell = bool(_SHELL.match(command))
         self._effects.record_command(_SHELL.sub("", command), folder, is_shell=is_shell)
         self._files.record_command(folder)
+
+
+def _is_running(process: Any) -> bool:
+    try:
+        # Unlike `poll`, this leaves the exit status to the application.
+        return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+    except (AttributeError, TypeError, ChildProcessError):  # It has not started, or was reaped.
+        return False
 
 
 def _absolute(path: Any) -> str:

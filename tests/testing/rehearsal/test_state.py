@@ -191,6 +191,21 @@ def test_caches_lazy_clients_and_counters_are_not_reported() -> None:
     assert state_findings(report) == []
 
 
+def test_a_step_that_leaves_a_process_running() -> None:
+    """A later step might need that server, which a crash takes away."""
+    rehearse_source("""
+        servers = []
+
+        def serve():
+            subprocess.run(["true"])
+            servers.append(subprocess.Popen(["sleep", "600"]))  # fault: leaves a process running
+
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            ctx.step("serve", serve)
+    """)
+
+
 def test_a_step_that_changes_the_working_directory() -> None:
     """That is also found on Python 3.11, and the report says what is left out."""
     report = rehearse_source("""
