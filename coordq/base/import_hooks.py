@@ -3,15 +3,34 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, wraps
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any
+from typing import Any, ParamSpec
+
+P = ParamSpec("P")
 
 
-@cache
+def once(install: Callable[P, None]) -> Callable[P, None]:
+    """Lets a function that applies patches run only once for the same arguments.
+
+    With `functools.cache` alone, threads that call it at the same time would each run it.
+    """
+    lock = threading.RLock()
+    cached: Any = cache(install)
+
+    @wraps(install)
+    def install_once(*args: P.args, **kwargs: P.kwargs) -> None:
+        with lock:
+            cached(*args, **kwargs)
+
+    return install_once
+
+
+@once
 def when_imported(name: str, callback: Callable[[Any], None]) -> None:
     """Calls `callback(module)` once the module is imported, or immediately if it already is."""
     if name in sys.modules:

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import closing, contextmanager
+from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
 from coordq.base.handler_state import original_thread
@@ -40,9 +42,12 @@ from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.run_control import stop_reason
 from coordq.work.tasks.control_exceptions import Suspended
 
+T = TypeVar("T")
 AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
 POLL_S: Final = 0.05
 """How often a step on another event loop checks whether its task has to stop."""
+BLOCKING_POLL_S: Final = 0.5
+"""How often a sync model call checks that. It has to end before the worker calls it stuck."""
 UNWIND_S: Final = 1.0
 """How long a suspension may take to leave an event loop, before that loop's tasks are cancelled."""
 
@@ -68,6 +73,40 @@ def call_blocking(function: AsyncFunction, *args: Any) -> Any:
     except StopIteration as end:
         return end.value
     raise AssertionError("a blocking call has awaited the event loop")
+
+
+def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
+    """Yields the items of a blocking generator, or raises CancelledError if the task has to stop.
+
+    Another thread reads the generator, since nothing can interrupt a thread that waits for a
+    socket. Once nobody wants more items, that thread closes the generator at its next item.
+    """
+    queue = SimpleQueue[Any]()
+    is_wanted = True
+
+    def read() -> None:
+        try:
+            with closing(items):
+                while is_wanted:
+                    queue.put(next(items))
+        except BaseException as end:  # noqa: BLE001 - the caller raises it
+            queue.put(end)
+
+    threading.Thread(target=copy_context().run, args=[read], daemon=True).start()
+    try:
+        while True:
+            ctx.raise_if_cancelled()
+            try:
+                item = queue.get(timeout=BLOCKING_POLL_S)
+            except Empty:
+                continue
+            if isinstance(item, StopIteration):
+                return
+            if isinstance(item, BaseException):
+                raise item
+            yield item
+    finally:
+        is_wanted = False
 
 
 def awaitable_context(ctx: Context[Any], *, is_blocking: bool) -> Any:

@@ -12,6 +12,7 @@ import json
 import math
 import re
 import secrets
+import select
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -78,6 +79,8 @@ class LocalProvider(ThreadingHTTPServer):
         self.model: Callable[[Json], Turn] = _scripted_turn
         """Chooses the answer to a request. Replace it for a framework that rewrites the prompt."""
         self.release = threading.Event()
+        self.abandoned = threading.Event()
+        """Set when the client of the held call has closed its connection."""
         self._quota = quota
         self._tokens_per_s = quota / period_s
         self._full_at = 0.0
@@ -158,8 +161,10 @@ class _ProviderHandler(BaseHTTPRequestHandler):
             self.wfile.write(b"data: [DONE]\n\n")
 
     def _hold(self, number: int) -> None:
-        if number == self.server.held_call:
-            self.server.release.wait()
+        while number == self.server.held_call and not self.server.release.wait(0.02):
+            is_readable = select.select([self.connection], [], [], 0)[0]
+            if is_readable:  # The client has sent its whole request, so this is its end.
+                self.server.abandoned.set()
 
     def _send_head(self, status: int, headers: dict[str, str]) -> None:
         self.send_response(status)

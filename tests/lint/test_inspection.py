@@ -61,6 +61,6 @@ def test_no_module_reads_bytecode_or_installs_a_hook() -> None:
     """An audit hook or a trace function slows down all of the user's code."""
     calls_greenlet_settrace = {"engine/sync_loop_runner.py"}  # which sees only switches
     notes_written_files = {"work/handlers/replay/files/written_files.py"}  # only once a step runs
-    runs_only_in_a_rehearsal = {"testing/rehearsal/watcher.py"}
+    runs_only_in_a_rehearsal = {"testing/rehearsal/watcher.py", "testing/rehearsal/state.py"}
     expected = calls_greenlet_settrace | notes_written_files | runs_only_in_a_rehearsal
     assert modules_using(FORBIDDEN) == expected

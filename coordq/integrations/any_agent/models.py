@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import base64
+import socket
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
+from contextlib import aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import wraps
@@ -28,7 +29,13 @@ from coordq.integrations.any_agent.formats import (
 )
 from coordq.integrations.any_agent.step_keys import StepKeys, step_keys
 from coordq.integrations.any_agent.tools import patch_mcp
-from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
+from coordq.integrations.bridge import (
+    AsyncFunction,
+    as_async,
+    awaitable_context,
+    call_blocking,
+    interruptible,
+)
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -133,6 +140,22 @@ def _as_model_step(
     if agent_steps.in_model_call.get():
         return None  # An adapter has already made this request a step.
     return _ModelStep(block, request, httpx, send, client, http_request, options)
+
+
+def _disconnect(client: Any, http_request: Any) -> None:
+    """Ends a sync request that is still open, since its provider bills until then.
+
+    httpx has no public way to do this. With another transport or with HTTP/2, whose connection is
+    shared, the request ends only when its next piece arrives.
+    """
+    # ruff: disable[SLF001]
+    with suppress(AttributeError, OSError):
+        for entry in list(client._transport_for_url(http_request.url)._pool._requests):
+            if entry.request.extensions is http_request.extensions:
+                connection = entry.connection._connection
+                if type(connection).__name__ == "HTTP11Connection":
+                    connection._network_stream.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+    # ruff: enable[SLF001]
 
 
 class _Answer(TypedDict):
@@ -264,27 +287,43 @@ class _ModelStep:
 
     async def _send_and_read(self, ctx: Any, reader: AnswerReader) -> Any:
         """Sends the request, reads the whole answer, and returns the response's headers."""
-        options = self.send_options | {"stream": True}
-        response = await self.send(self.client, self.http_request, **options)
-        try:
+        exchange = self._exchange_blocking(ctx) if self._is_blocking else self._exchange()
+        async with aclosing(exchange) as pieces:
+            response = await anext(pieces)
             if not response.is_success:
-                body = b"".join([piece async for piece in self._pieces(response)])
+                body = b"".join([piece async for piece in pieces])
                 text = body[:_ERROR_MAX].decode(errors="replace")
                 raise ProviderError(response.status_code, text, response.headers)
-            async for piece in self._pieces(response):
-                ctx.raise_if_cancelled()
+            async for piece in pieces:
                 await self._emit(ctx, reader.feed(piece))
             await self._emit(ctx, reader.finish())
-        finally:
-            await (as_async(response.close)() if self._is_blocking else response.aclose())
         return response.headers
 
-    def _pieces(self, response: Any) -> AsyncIterator[bytes]:
-        async def blocking() -> AsyncIterator[bytes]:
-            for piece in response.iter_bytes():
+    async def _send(self) -> Any:
+        options = self.send_options | {"stream": True}
+        return await self.send(self.client, self.http_request, **options)
+
+    async def _exchange(self) -> AsyncGenerator[Any]:
+        """Yields the response, and then the pieces of its body."""
+        async with aclosing(await self._send()) as response:
+            yield response
+            async for piece in response.aiter_bytes():
                 yield piece
 
-        return blocking() if self._is_blocking else response.aiter_bytes()
+    async def _exchange_blocking(self, ctx: Any) -> AsyncGenerator[Any]:
+        """Does the same as `_exchange` for a sync client."""
+
+        def exchange() -> Generator[Any]:
+            with closing(call_blocking(self._send)) as response:
+                yield response
+                yield from response.iter_bytes()
+
+        try:
+            with closing(interruptible(ctx, exchange())) as items:
+                for item in items:
+                    yield item
+        finally:
+            _disconnect(self.client, self.http_request)
 
     async def _emit(self, ctx: Any, text: str) -> None:
         if not self.block.options.emit:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import weakref
 from contextlib import nullcontext
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import AsyncToSync, sync_to_async
@@ -18,6 +17,7 @@ from django.conf import settings
 from django.db import connections, transaction
 
 from coordq.base import inline
+from coordq.base.import_hooks import once
 from coordq.engine.deadline import limit_calls
 from coordq.errors import RedisUnreachable, Refused
 from coordq.work.handlers.default_client import get_client
@@ -282,7 +282,7 @@ def _commit_of(connection: Any) -> _Commit:
 # -- Support for tests that use an InlineRunner ----------------------------------------------------
 
 
-@cache
+@once
 def watch_atomic_blocks() -> None:
     """Patches `atomic`, so that an InlineRunner runs tasks when the application's transaction ends.
 

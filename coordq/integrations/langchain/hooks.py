@@ -10,7 +10,7 @@ import pkgutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
-from functools import cache, wraps
+from functools import wraps
 from typing import Any, Final, NamedTuple
 
 from langchain_core.language_models import BaseChatModel
@@ -19,6 +19,7 @@ from langchain_core.runnables import ensure_config
 from langgraph.pregel import Pregel
 from langgraph.store.memory import InMemoryStore
 
+from coordq.base.import_hooks import once
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
 from coordq.integrations.langchain import private_names, tools
@@ -44,7 +45,7 @@ class _Call(NamedTuple):
     is_blocking: bool
 
 
-@cache
+@once
 def install() -> None:
     """Applies the patches, once for each process."""
     model, tool = "langchain_core.language_models.BaseChatModel", "langchain_core.tools.BaseTool"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +23,7 @@ from langgraph.constants import TAG_NOSTREAM
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
+from coordq.integrations.bridge import interruptible
 from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
 from coordq.integrations.stored_values import TypedValues
@@ -133,8 +135,12 @@ class ModelCall:
         if self.caller.options.emit and self._is_user_facing() and not self.model.cache:
             return await self._stream(*request)
         if self.is_blocking:
-            return BaseChatModel.invoke(*request, **self.settings)
+            (answer,) = interruptible(self.ctx, self._invoke_lazily(*request))
+            return answer
         return await BaseChatModel.ainvoke(*request, **self.settings)
+
+    def _invoke_lazily(self, *request: Any) -> Generator[AIMessage]:
+        yield BaseChatModel.invoke(*request, **self.settings)
 
     def _is_user_facing(self) -> bool:
         """Returns whether the model's answer should be streamed to the task's output.
@@ -162,7 +168,7 @@ class ModelCall:
 
         if self.is_blocking:
             stream: Any = BaseChatModel.stream(*request, **self.settings)
-            with closing(stream):
+            with closing(interruptible(self.ctx, stream)) as stream:
                 for chunk in stream:
                     await add(chunk)
         else:

@@ -41,6 +41,7 @@ from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
+_HAND_OVER: Final = "<hand-over>"
 _FAILED_TRY: Final = {"failed": True}
 
 
@@ -181,7 +182,9 @@ class NodeRun:
         """Returns the values from `execute` or the journal. `fields` go to its `GraphCaller`."""
         run = self.outer.run
         # LangGraph starts its queued nodes even after another one has suspended the task.
-        if end := run.durable_run.ended_by or run.fatal_error:
+        # But a graph inside a step has to finish, like any running step.
+        is_in_step = run.durable_run.steps.current is not None
+        if end := (None if is_in_step else run.durable_run.ended_by) or run.fatal_error:
             raise end
         runtime = runtime_of(self.config)
         self._section = Section(run.durable_run, self.key)
@@ -196,6 +199,7 @@ class NodeRun:
         }
         with self._section.entered(), self._caller.entered():
             if not run.durable_run.sections.has_ended(self._section.id):
+                await self._hand_over_if_due()
                 return await self._execute_in_workspace()
             record = await self._read(END)
             if missing := next(_missing_classes(record), None):
@@ -234,6 +238,14 @@ class NodeRun:
                 # A model's step is called again if its estimate exceeds a quota. See `model_step`.
                 if error.code != "invalid-limit":
                     raise
+
+    async def _hand_over_if_due(self) -> None:
+        """Leaves the node to another worker if this one is shutting down, as with a new step."""
+        run = self.outer.run
+        is_top_level = self._section.step is None
+        if run.durable_run.hand_over.is_due and is_top_level and run.handling is None:
+            with run.as_framework_call():
+                await self.ctx.step(_HAND_OVER, dict)  # This ends the run, and stores nothing.
 
     async def _execute_in_workspace(self) -> list[Any]:
         workspace = self.outer.run.durable_run.workspace_of_caller

@@ -89,6 +89,7 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
     from coordq.fleet.bus.publishing import PublishResult
+    from coordq.work.handlers.drain import Drain
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.files.block import WorkspaceBlock
     from coordq.work.handlers.replay.run import DurableRun
@@ -220,7 +221,7 @@ class Context(Generic[ClientT]):
         handler: Handler | None = None,
         main_task: object = None,
         on_spend: Callable[[Claim, float], None] | None = None,
-        draining: asyncio.Event | None = None,
+        draining: Drain | None = None,
     ) -> None:
         self.agent = agent
         self.persona = persona
@@ -387,9 +388,9 @@ class Context(Generic[ClientT]):
     def draining(self) -> bool:
         """Whether the worker takes no more work and is going to exit, as in a deploy.
 
-        The handler may continue until the drain timeout. A handler that needs longer can save a
-        checkpoint and raise `Snooze(0)`, to continue on another worker. The value stays false when
-        the worker only replaces a child process.
+        A handler with steps is handed over to another worker automatically. Any other handler may
+        continue until the drain timeout. If it needs longer, it can save a checkpoint and raise
+        `Snooze(0)`. The value stays false when the worker only replaces a child process.
 
         Do not use `draining` to decide which steps to call, because a replay may see another value.
         """
@@ -1460,6 +1461,7 @@ class Context(Generic[ClientT]):
                     main_thread=self._main_thread,
                     branches=self._branches,
                     context_type=type(self),
+                    drain=self._draining,
                     checks_files=self._handler is not None and self._handler.check_files,
                 )
         return self._run

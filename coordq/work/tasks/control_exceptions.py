@@ -127,6 +127,7 @@ class Suspended(BaseException):
         - "first": The handler is in `ctx.wait_first`.
         - "retry": A step is waiting for its next attempt.
         - "limit": A step is waiting for a permit.
+        - "hand-over": The worker is shutting down, and leaves the next step to another worker.
         - "refusal": Not a real wait. `WaitRefused` uses it to fail the task, and `JournalMismatch`
           uses it to hold the task.
         """
@@ -139,7 +140,7 @@ class Suspended(BaseException):
 
         It usually has three parts: the kind of wait, the signal name or a hash of the awaited
         value, and the key that the handler passed. `occurrence` distinguishes waits that have the
-        same subject. The subject is empty if `kind` is "retry", "limit" or "refusal".
+        same subject. The subject is empty if `kind` is one of the last four above.
         """
         self.id = f"{subject}#{occurrence}" if subject else key
         """The ID of the wait's journal entry."""
@@ -237,6 +238,13 @@ class StepRetry(Suspended):
 
         In that case a limit has already been paused, so the worker only needs to snooze the task.
         """
+
+
+class HandedOver(Suspended):
+    """Ends the run on a worker that shuts down. Another worker will start the step `key`."""
+
+    def __init__(self, step_key: str) -> None:
+        super().__init__("hand-over", step_key)
 
 
 class Parked(Suspended):

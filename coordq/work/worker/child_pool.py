@@ -486,10 +486,10 @@ class ChildPool:
         return totals
 
 
-def _drain(child: ChildProcess) -> None:
+def _drain(child: ChildProcess, *, has_deadline: bool = True) -> None:
     if child.alive:
         child.phase = ChildPhase.DRAINING
-    child.send({"do": "drain", "whole_worker": True})
+    child.send({"do": "drain", "whole_worker": True, "has_deadline": has_deadline})
 
 
 def _finish(child: ChildProcess) -> None:
@@ -497,7 +497,7 @@ def _finish(child: ChildProcess) -> None:
     # later, `ChildPool.resume` starts the new children itself.
     child.replaced = True
     child.send({"do": "drain", "share_slots": True})
-    _drain(child)
+    _drain(child, has_deadline=False)
 
 
 def _stop(child: ChildProcess) -> None:

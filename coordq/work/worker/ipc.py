@@ -60,6 +60,8 @@ class DrainCommand(TypedDict):
     """Whether to report the occupied slots for a successor."""
     whole_worker: NotRequired[bool]
     """Whether to set `ctx.draining`."""
+    has_deadline: NotRequired[bool]
+    """Whether the drain timeout applies, so that runs have to be handed over between steps."""
 
 
 class EndStuckCommand(TypedDict):

@@ -5,7 +5,10 @@ second release adds a review at their start, without ctx.patched, so each releas
 refunds that the other has begun. Refunds arrive, and reviewers answer, during each switch. After
 the second deploy both releases stay alive, and a worker is killed.
 
-The exit code is 1 if a refund is lost, wrong, or stays held although its release is alive.
+Then agents of each integration run through many deploys; see agent_deploys.py.
+
+The exit code is 1 if a refund is lost, wrong, or stays held although its release is alive, or if an
+agent repeats a call.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import coordq
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure
+from chaos.drills.agent_deploys import NO_HAND_OVER, run_agents
 from chaos.planted_bugs import PlantedBug, copy_code
 from coordq.base import clock
 from coordq.errors import Conflict
@@ -41,6 +45,7 @@ NO_CHECK: Final = PlantedBug(
     "super().__init__([], ",
     frozenset(),
 )
+BUGS: Final = {"no-replay-check": NO_CHECK, "no-hand-over": NO_HAND_OVER}
 APP: Final = """
 import asyncio
 from coordq import Agent, Context
@@ -311,7 +316,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--wave", type=int, default=100, help="how many refunds arrive at once")
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--plant-bug", action="store_true", help="let replays leave their journals")
+    parser.add_argument("--agents", type=int, default=200, help="how many agents run")
+    parser.add_argument("--plant-bug", choices=BUGS, help="check that the drill notices it")
     options = parser.parse_args()
     end_on_signals()
     has_finished = True
@@ -321,7 +327,7 @@ def main() -> int:
         ProcessGroup() as processes,
     ):
         if options.plant_bug:
-            processes.env = copy_code(NO_CHECK, processes.folder / "planted")
+            processes.env = copy_code(BUGS[options.plant_bug], processes.folder / "planted")
         drill = DeployDrill(client, server.url, processes, wave=options.wave)
         try:
             drill.run(options.rounds)
@@ -331,6 +337,9 @@ def main() -> int:
             for log in sorted(processes.folder.glob("*.log")):
                 print(f"{log.name}:\n{log.read_text()[-2000:]}")
         figures = drill.figures()
+        processes.kill_all()
+        if options.agents:
+            figures += run_agents(client, server.url, processes, options.agents)
     for figure in figures:
         verdict = {None: "", True: "ok", False: "FAILED"}[figure.meets_goal]
         print(f"{figure.name:<36} {figure.value:>5} {verdict}".rstrip())

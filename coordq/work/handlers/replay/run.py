@@ -33,6 +33,7 @@ from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.sections import Section, Sections
 from coordq.work.handlers.replay.spawns import Spawns
+from coordq.work.handlers.replay.steps.hand_over import HandOver
 from coordq.work.handlers.replay.steps.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits.in_memory_waits import InMemoryWaits
 from coordq.work.handlers.replay.waits.waits import Waits
@@ -44,6 +45,7 @@ from coordq.work.tasks.journal.parsed import ParsedJournal
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
+    from coordq.work.handlers.drain import Drain
     from coordq.work.handlers.replay.files.workspace import Workspace
     from coordq.work.handlers.replay.order.dry_replay import DryReplay
 
@@ -64,6 +66,7 @@ class DurableRun:
         branches: The other asyncio tasks that have used the handler's context.
         context_type: The context's class, passed in to avoid a circular import.
         checks_files: Whether a replay is held if it lacks files that its steps have written.
+        drain: Tells when the worker shuts down.
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class DurableRun:
         branches: WeakSet[asyncio.Task[Any]],
         context_type: type,
         checks_files: bool = False,
+        drain: Drain | None = None,
     ) -> None:
         self.claim = claim
         self.backend = backend
@@ -134,6 +138,7 @@ class DurableRun:
         """Tracks the handler's top-level steps, spawns and waits."""
         self.output = OutputWriter(self)
         self.steps = Steps(self)
+        self.hand_over = HandOver(self, drain)
         self.spawns = Spawns(self)
         self.waits = Waits(self)
         self.in_memory = InMemoryWaits(self)

@@ -459,14 +459,16 @@ class ChildMain:
         exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
 
     def _on_term(self) -> None:
-        self._announce_drain()
+        self._announce_drain(has_deadline=True)
         self._retire("it was asked to end")
         asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
 
-    def _announce_drain(self) -> None:
+    def _announce_drain(self, *, has_deadline: bool) -> None:
         # Tell the handlers that the worker is draining. A child that is still starting up has no
         # handlers to tell, and will now never run any.
         if self._is_serving:
+            if has_deadline:
+                self._executor.draining.set_deadline(self._settings.drain_timeout_s)
             self._executor.draining.set()
 
     async def _listen(self) -> None:
@@ -489,7 +491,7 @@ class ChildMain:
                 is_whole_worker: bool = message.get("whole_worker", False)
                 shares_slots: bool = message.get("share_slots", False)
                 if is_whole_worker:
-                    self._announce_drain()
+                    self._announce_drain(has_deadline=message.get("has_deadline", False))
                 if shares_slots:
                     self._share_slots()
                 self._closing.set()

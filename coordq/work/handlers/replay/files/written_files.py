@@ -12,11 +12,11 @@ import re
 import sys
 import tempfile
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordq.base.handler_state import current_workspace, inherit_variables
+from coordq.base.import_hooks import once
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay.errors.final_errors import mark_final
@@ -141,7 +141,7 @@ def _relative_path(file: str | bytes, root: str) -> str | None:
     return str(relative) if str(relative).isprintable() and not is_ignored else None
 
 
-@cache
+@once
 def install_audit_hook() -> None:
     """Installs the hook, which stays for the life of the process."""
     with suppress(OSError):

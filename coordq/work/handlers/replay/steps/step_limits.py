@@ -170,7 +170,7 @@ class StepLimits:
     async def acquire(self, step: StepCall) -> bool:
         """Acquires a step's permit, and returns whether it had to wait. Pair with `release`.
 
-        If the step's scope closes meanwhile, this returns without a permit.
+        If the step is left to a later run meanwhile, this returns without a permit.
 
         Raises:
             InvalidInput: The step can never start.
@@ -181,7 +181,7 @@ class StepLimits:
         self._set_waiting(attempt, is_waiting=True)
         try:
             has_waited = False
-            while not step.scope.is_closed and not await self._ask(attempt):
+            while not self._leaves_line(step) and not await self._ask(attempt):
                 has_waited = True
                 await self._wait_for_turn(attempt)
             return has_waited
@@ -268,7 +268,7 @@ class StepLimits:
             self._tick()
         while True:
             attempt.woken.clear()
-            if step.scope.is_closed:
+            if self._leaves_line(step):
                 return
             if self.must_stop(step):
                 raise asyncio.CancelledError
@@ -277,6 +277,10 @@ class StepLimits:
             if attempt is self._first() and await self._park_if_idle(attempt):
                 return
             await attempt.woken.wait()
+
+    def _leaves_line(self, step: StepCall) -> bool:
+        """Returns whether a waiting step is left to a later run."""
+        return step.scope.is_closed or self._run.hand_over.applies_to(step)
 
     def must_stop(self, step: StepCall) -> bool:
         """Returns whether a step must stop waiting, because its run or enclosing step is ending.
@@ -325,7 +329,7 @@ class StepLimits:
         if clock.monotonic() >= oldest.asked_at + ASK_AGAIN_S:
             oldest.invite()
         for step, attempt in self._waiting.items():
-            if step.scope.is_closed or self.must_stop(step):
+            if self._leaves_line(step) or self.must_stop(step):
                 attempt.woken.set()
         # Wake the longest-waiting step, which decides whether to suspend the task.
         self._first().woken.set()

@@ -422,6 +422,8 @@ class Steps:
 
     async def _start(self, step: StepCall) -> None:
         run = self._run
+        if run.hand_over.applies_to(step):
+            await run.hand_over.end_run_at(step)
         check = None if step.options.is_record else partial(self._check_budget, step)
         await step.scope.start(step, check)
         await run.waits.suspension.before_step(step)
@@ -454,6 +456,9 @@ class Steps:
             limits.release(step)
             await step.scope.refuse(step, error)
             raise
+        if self._run.hand_over.applies_to(step):
+            limits.release(step)
+            await self._run.hand_over.end_run_at(step)
         if step.scope.is_closed:
             # The step may have no permit. It leaves the line first, because unwinding waits for all
             # running steps.

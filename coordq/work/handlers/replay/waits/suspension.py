@@ -146,6 +146,11 @@ class Suspension:
         self._answer_count = 0
         """How many times the run has resumed after waiting in memory."""
 
+    @property
+    def blocked(self) -> list[WaitCall]:
+        """The waits that have no outcome yet."""
+        return list(self._blocked)
+
     async def before_step(self, step: DurableCall) -> None:
         """Briefly suspends the run if a series of steps has delayed a parallel wait too long.
 

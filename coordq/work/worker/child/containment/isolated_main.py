@@ -25,6 +25,7 @@ from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, invalid_agent
 from coordq.work.handlers import default_client
+from coordq.work.handlers.drain import Drain
 from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -61,7 +62,7 @@ class _ParentPipe:
         self._pid = os.getpid()
         self.on_stop: Callable[[str], object] | None = None
         """Called with the reason when the worker stops the run. None until the run begins."""
-        self.draining = asyncio.Event()
+        self.draining = Drain()
         """Set when the worker drains.
 
         An asyncio.Event is not thread-safe, but any thread may set this one, because nothing awaits
@@ -105,13 +106,14 @@ def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
     """
     with contextlib.suppress(OSError, ValueError, RuntimeError):
         while True:
-            kind, reason = _read_message(sock)
+            kind, content = _read_message(sock)
             if kind == "drain":
+                pipe.draining.hand_over_at = float(content)
                 pipe.draining.set()
-            elif reason is None or pipe.on_stop is None:
+            elif content is None or pipe.on_stop is None:
                 break
             else:
-                pipe.on_stop(reason)
+                pipe.on_stop(content)
     try:
         others = {process.group for process in in_session(os.getpid())} - {os.getpid()}
         signal_each((-group for group in others), signal.SIGKILL)

@@ -38,6 +38,7 @@ from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.handler_state import report_wait
 from coordq.base.subprocesses import kill_session
 from coordq.errors import InvalidInput
+from coordq.work.handlers.drain import Drain
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
 from coordq.work.tasks.calls.claim import Claim
@@ -114,7 +115,7 @@ class IsolatedRun:
     run: Execution
     isolation: Isolation
     reporter: ReporterProtocol
-    draining: asyncio.Event
+    draining: Drain
 
     async def execute(self, *, remaining_s: float | None, result_max: int) -> TaskOutcome | None:
         """Runs the task in a new process. Returns its outcome, or None for a lost claim.
@@ -222,10 +223,11 @@ async def _start(sock: socket.socket, template: socket.socket | None) -> Process
     )
 
 
-async def _announce_drain(draining: asyncio.Event, writer: asyncio.StreamWriter) -> None:
-    await draining.wait()
-    if not writer.is_closing():
-        writer.write(frame(["drain", None]))
+async def _announce_drain(draining: Drain, writer: asyncio.StreamWriter) -> None:
+    for event in (draining, draining.has_deadline):
+        await event.wait()
+        if not writer.is_closing():
+            writer.write(frame(["drain", str(draining.hand_over_at)]))  # JSON has no infinity.
 
 
 async def _await_outcome(

@@ -47,6 +47,7 @@ from coordq.work.handlers.context import (
     ReporterProtocol,
     no_client,
 )
+from coordq.work.handlers.drain import Drain
 from coordq.work.handlers.handler import HandlerTable
 from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
@@ -195,7 +196,7 @@ class Executor:
         """Lets an isolated process tell its worker that the replay of a held task is complete."""
         self.on_extended_timeout: Callable[[float], None] = lambda _: None
         """Lets an isolated process report a timeout extension, in seconds, to its worker."""
-        self.draining = asyncio.Event()
+        self.draining = Drain()
         """Set when the worker has begun to shut down; see `Context.draining`."""
         self.shutdown_cause = outcomes.SHUTTING_DOWN
         """The explanation in the events of tasks that are interrupted by a shutdown."""

@@ -39,6 +39,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
+    HandedOver,
     JournalMismatch,
     Parked,
     RateLimited,
@@ -146,6 +147,8 @@ def of_step_retry(claim: ClaimLike, retry: StepRetry) -> TaskOutcome:
 
 def of_wait(claim: ClaimLike, wait: Suspended) -> TaskOutcome:
     """Returns the outcome of a run that suspended for a wait, a step retry or a step's limit."""
+    if isinstance(wait, HandedOver):
+        return interrupted(claim, because=f"{SHUTTING_DOWN}, and hands it over between two steps")
     if isinstance(wait, Parked):
         reason = f"its step {wait.key!r} had to wait for limit {wait.name!r}".encode()
         return TaskOutcome("park", claim.id, claim.fence, reason, _ms(wait.delay_s))
