@@ -195,6 +195,7 @@ class ModelOptions:
     emit: bool
     cost: Callable[[Any], float] | None
     events: bool
+    tokens: Callable[[Any], float] | None = None
 
     def __post_init__(self) -> None:
         check_limits(self.limits)
@@ -203,30 +204,25 @@ class ModelOptions:
     def inside(self, outer: ModelOptions) -> ModelOptions:
         """Returns the options for an agent inside another one. It cannot lift a limit."""
         limits = list(dict.fromkeys([*outer.limits, *self.limits]))
-        return dataclasses.replace(self, limits=limits, cost=self.cost or outer.cost)
+        cost = self.cost or outer.cost
+        tokens = self.tokens or outer.tokens
+        return dataclasses.replace(self, limits=limits, cost=cost, tokens=tokens)
 
     def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
-        """Reports the cost of a model's answer.
+        """Charges a model's answer to the budgets and the limits.
 
-        The cost is the result of the user's cost function, or the token count if there is none.
+        Both are charged `tokens`, unless the user has given a function for them.
         """
         ctx = current_context()
         units = self.cost(answer) if self.cost else tokens
-        if self.limits and units % 1:
-            # Reject a fractional cost, which is probably a price such as 0.02. Limits count tokens,
-            # so such small charges would never use up a quota. Before raising, charge the tokens
-            # that were actually used.
-            ctx.spend(tokens)
-            raise InvalidInput(
-                f"The cost= function has returned {units!r}. With limits=, it must return a whole "
-                "number of tokens, which counts for both the limits and the budget.",
-                code="invalid-limit",
-            )
-        # Report the actual cost if it is known. If the provider reported no usage, the limits keep
-        # the estimate that was charged before the call.
-        if tokens or units:
-            ctx.spend(units)
-        elif has_budget(ctx):
+        counted = self.tokens(answer) if self.tokens else tokens
+        if tokens or counted:
+            ctx.spend(units, tokens=counted)
+        elif units:
+            # The provider has reported no usage, so the limits keep the step's estimate.
+            step = ctx._step  # noqa: SLF001 - internal API
+            ctx.spend(units, tokens=step.options.cost if step else 0)
+        if not (tokens or units) and has_budget(ctx):
             _warn_of_no_usage(ctx.task_id, str(model))
 
 

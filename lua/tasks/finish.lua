@@ -37,9 +37,10 @@ Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms
          "dependency-cycle"  the SUSPEND would deadlock, so the task became a dead letter
          "senseless-wait"    the SUSPEND had an invalid body, so the task became a dead letter
 
-The long form of `kind` is "<OUTCOME> <units> <last_write>[ <remark>]":
+The long form of `kind` is "<OUTCOME> <units> <tokens> <last_write>[ <remark>]":
 
-  units       the total that the run has spent, such as tokens, or "-"
+  units       the total that the run has spent, or "-" if it has reported nothing
+  tokens      the total that the task's limits are charged, unless `units` is "-"
   last_write  the serial number of the run's last write. If Redis has lost that write, the outcome
               is discarded and the task runs again; see journal/lib/writes
   remark      "1" if the handler has clean-up steps left, or "0" if it has none; see
@@ -208,10 +209,12 @@ local function finish()
     return status
   end
 
-  -- Parses a `kind` argument of the form "<OUTCOME> <units> <last_write>[ <remark>]". Returns the
-  -- OUTCOME to apply, the units that the run has spent, and the body.
+  -- Parses the long form of a `kind` argument, and sets `task.spent_tokens`. Returns the OUTCOME to
+  -- apply, the units that the run has spent, and the body.
   local function read_long_kind(task, text, body)
-    local kind, units, serial, remark = string.match(text, '^(.) (%S+) (%d+) ?([01c]?)$')
+    local kind, units, tokens, serial, remark =
+      string.match(text, '^(.) (%S+) (%S+) (%d+) ?([01c]?)$')
+    task.spent_tokens = tonumber(tokens)
     -- If a failover has lost some of the run's writes, the journal may lack steps that the outcome
     -- relies on. Discard the outcome and run the task again.
     if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
@@ -329,7 +332,7 @@ local function finish()
     get_task_runs().note_run(task, ARG.release, units)
     local is_rate_limited = kind == OUTCOME.RATE_LIMITED
     if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then
-      get_limits().end_claim(task, kind, units)
+      get_limits().end_claim(task, kind, units and task.spent_tokens)
     end
     if kind == OUTCOME.SET_LIMITS then
       replace_templates(task, body)

@@ -659,16 +659,16 @@ def test_the_other_ways_to_run_an_agent_retry_the_model(client: Client, method: 
     assert paid == ["a"] * 3
 
 
+class WithoutUsage(FunctionModel):
+    async def request(self, *_: Any, **__: Any) -> ModelResponse:
+        return ModelResponse([TextPart("hi")], usage=RequestUsage())
+
+
 @pytest.mark.parametrize("budget", [None, 100])
 def test_a_model_without_usage_gives_a_warning_under_a_budget(
     client: Client, caplog: pytest.LogCaptureFixture, budget: Any
 ) -> None:
     """Otherwise its owner would trust a cap that never applies."""
-
-    class WithoutUsage(FunctionModel):
-        async def request(self, *_: Any, **__: Any) -> ModelResponse:
-            return ModelResponse([TextPart("hi")], usage=RequestUsage())
-
     silent = WithoutUsage(lambda *_: ModelResponse([]))
     agent = Agent(silent, name="a", capabilities=[CoordqDurability(emit=False)])
     deployed[:] = [lambda _: output(agent)]
@@ -676,6 +676,20 @@ def test_a_model_without_usage_gives_a_warning_under_a_budget(
     client.tasks.enqueue("run", budget=budget).result(60)
 
     assert caplog.text.count("reports no usage") == bool(budget)
+
+
+def test_a_price_without_usage_leaves_the_estimate_in_the_limit(client: Client) -> None:
+    """Counting no tokens would turn the limit off."""
+    client.limits.set("model", quota="100000/365days")
+    durability = CoordqDurability(emit=False, limits=["model"], cost=lambda _: 0.25)
+    agent = Agent(WithoutUsage(lambda *_: ModelResponse([])), name="a", capabilities=[durability])
+    deployed[:] = [lambda _: output(agent)]
+
+    handle = client.tasks.enqueue("run", budget=2)
+    handle.result(60)
+
+    assert client.tasks.budgets(handle.id)[0].spent == 0.25
+    assert 500 < client.limits.get("model").spent < 600
 
 
 # -- output functions ----------------------------------------------------------------------------

@@ -39,7 +39,7 @@ _TOOL_DATA: Final = ("args", "input", "response")
 
 @dataclass(frozen=True, slots=True)
 class ModelUsage:
-    """The tokens of one request, as the `cost` function of `durable_models` gets them.
+    """The tokens of one request, for the `cost` and `tokens` functions of `durable_models`.
 
     The counts are estimates if the server has reported none.
     """

@@ -59,6 +59,7 @@ def durable_models(
     limits: Sequence[str] = (),
     emit: bool = False,
     cost: Callable[[ModelUsage], float] | None = None,
+    tokens: Callable[[ModelUsage], float] | None = None,
     approval_timeout: Duration | None = None,
     exclude_mcp_tools: Sequence[str] = (),
 ) -> Iterator[None]:
@@ -71,8 +72,10 @@ def durable_models(
     Args:
         limits: The limits that each request waits for, and takes its tokens from.
         emit: Whether to pass the text of the answers to `ctx.emit`. Defaults to False.
-        cost: Returns the units that a request has spent. By default, these are its tokens. With
-            `limits`, it must return a whole number of tokens.
+        cost: Returns how much a request costs the task's budget. By default, the cost is the token
+            count.
+        tokens: Returns how many tokens a request takes from limits. By default, all its input and
+            output tokens count.
         approval_timeout: How long a tool waits for its approval. By default, there is no limit.
         exclude_mcp_tools: The MCP tools that are not steps, as names or patterns such as
             `"browser_*"`. List the tools of every server that keeps state for a connection.
@@ -84,7 +87,7 @@ def durable_models(
         WaitExpired: Nobody has answered an approval in time.
         Refused: The agent does something that a replay could not repeat (`no-durable-context`).
     """
-    options = ModelOptions(limits=limits, emit=emit, cost=cost, events=False)
+    options = ModelOptions(limits=limits, emit=emit, cost=cost, tokens=tokens, events=False)
     if isinstance(exclude_mcp_tools, str):
         message = f"exclude_mcp_tools takes a list: write [{exclude_mcp_tools!r}]."
         raise InvalidOption(message, option="exclude_mcp_tools")
@@ -351,6 +354,6 @@ class _ModelStep:
         try:
             self.block.options.spend(usage, model=model, tokens=tokens)
         except Exception as error:
-            # The `cost` function has failed. Each retry, also by the SDK, would pay for an answer.
+            # The user's function has failed. Each retry, also by the SDK, would pay for an answer.
             self.block.fatal_error = self.block.ctx._fail(mark_final(error))  # noqa: SLF001 - internal API
             raise

@@ -54,6 +54,7 @@ async def arun_agent(
     *,
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
+    tokens: Callable[[AIMessage], float] | None = None,
     emit: bool = True,
     events: bool = False,
     run_id: str | None = None,
@@ -72,8 +73,9 @@ async def arun_agent(
             when the run starts, and written when the run ends.
         limits: Each model call waits until these limits have room for its estimated tokens.
         cost: A function that returns how much an answer costs the task's budget. By default, the
-            cost is the token count. With `limits`, the cost is charged to the limits too, so it
-            must be a whole number of tokens.
+            cost is the token count.
+        tokens: A function that returns how many tokens an answer takes from limits. By default,
+            all its input and output tokens count.
         emit: Whether the models' text is streamed to the task's output.
         events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         run_id: Tells parallel runs apart whose inputs are equal, or change from one attempt of the
@@ -93,7 +95,7 @@ async def arun_agent(
         ApprovalRejected: The question of your own `interrupt()` was rejected.
         WaitExpired: An approval has not come in time.
     """
-    options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
+    options = ModelOptions(limits=limits, emit=emit, cost=cost, tokens=tokens, events=events)
     runner = _Runner(agent, state, config, keywords, options, run_id, approval_timeout)
     return await runner.run()
 
@@ -105,6 +107,7 @@ def run_agent(
     *,
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
+    tokens: Callable[[AIMessage], float] | None = None,
     emit: bool = True,
     events: bool = False,
     run_id: str | None = None,
@@ -112,7 +115,7 @@ def run_agent(
     **keywords: Any,
 ) -> Any:
     """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
-    options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
+    options = ModelOptions(limits=limits, emit=emit, cost=cost, tokens=tokens, events=events)
     runner = _Runner(agent, state, config, keywords, options, run_id, approval_timeout)
     return call_blocking(replace(runner, is_blocking=True).run)
 

@@ -127,8 +127,9 @@ class DurableRunner:
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
         events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         cost: A function that returns how much a response costs the task's budget. By default, the
-            cost is the token count. With `limits`, the cost is charged to the limits too, so it
-            must be a whole number of tokens.
+            cost is the token count.
+        tokens: A function that returns how many tokens a response takes from limits. By default,
+            all its input and output tokens count.
         approval_timeout: The time after which the wait for an approval raises WaitExpired.
 
     Raises:
@@ -142,9 +143,12 @@ class DurableRunner:
         emit: bool = True,
         events: bool = False,
         cost: Callable[[agents.ModelResponse], float] | None = None,
+        tokens: Callable[[agents.ModelResponse], float] | None = None,
         approval_timeout: Duration | None = None,
     ) -> None:
-        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
+        self._options = agent_steps.ModelOptions(
+            limits=limits, emit=emit, cost=cost, tokens=tokens, events=events
+        )
         self._decide = partial(agent_steps.ask_approval, timeout=approval_timeout, emits=events)
 
     def __mro_entries__(self, _bases: object) -> NoReturn:

@@ -66,8 +66,9 @@ class CoordqDurability(CapabilityBase):
         emit: Whether to stream the model's text to the task's output. Needs a streaming model.
         events: Whether to also stream tool calls, their results and approvals, as AG-UI events.
         cost: A function that returns how much a response costs the task's budget. By default, the
-            cost is the token count. With `limits`, the cost is charged to the limits too, so it
-            must be a whole number of tokens.
+            cost is the token count.
+        tokens: A function that returns how many tokens a response takes from limits. By default,
+            all its input and output tokens count.
         approvals: Whether tools with `requires_approval=True` wait for `client.tasks.approve`.
         approval_timeout: The time after which waiting for an approval raises WaitExpired.
         models: Additional models by name, for `agent.run(model=name)`.
@@ -98,6 +99,7 @@ class CoordqDurability(CapabilityBase):
         emit: bool = True,
         events: bool = False,
         cost: Callable[[ai.ModelResponse], float] | None = None,
+        tokens: Callable[[ai.ModelResponse], float] | None = None,
         approvals: bool = True,
         approval_timeout: Duration | None = None,
         models: Mapping[str, Model] | None = None,
@@ -106,7 +108,9 @@ class CoordqDurability(CapabilityBase):
     ) -> None:
         handler = self._emit_text if emit else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
-        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
+        self._options = agent_steps.ModelOptions(
+            limits=limits, emit=emit, cost=cost, tokens=tokens, events=events
+        )
         self._users_handler = event_stream_handler
         self._approvals = approvals
         self._decide = partial(agent_steps.ask_approval, timeout=approval_timeout, emits=events)

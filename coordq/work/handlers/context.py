@@ -198,6 +198,7 @@ class Context(Generic[ClientT]):
         "_run",
         "_saved",
         "_tasks",
+        "_tokens",
         "_unavailable",
         "agent",
         "deadline",
@@ -220,7 +221,7 @@ class Context(Generic[ClientT]):
         max_attempts: int = 0,
         handler: Handler | None = None,
         main_task: object = None,
-        on_spend: Callable[[Claim, float], None] | None = None,
+        on_spend: Callable[[Claim, float, float], None] | None = None,
         draining: Drain | None = None,
     ) -> None:
         self.agent = agent
@@ -250,6 +251,7 @@ class Context(Generic[ClientT]):
         self._over = False
         self.spent: float | None = None
         """The total that this run has reported with `spend`, or None if it reported nothing."""
+        self._tokens = 0.0
 
     def __repr__(self) -> str:
         claim = self._claim
@@ -465,29 +467,38 @@ class Context(Generic[ClientT]):
         call = self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
         return self._must_be_awaited("blocked", call)
 
-    def spend(self, units: float) -> None:
+    def spend(self, units: float, *, tokens: float | None = None) -> None:
         """Reports units (tokens, cents) that were spent, for the task's budgets and quotas.
 
         The call does not block. When the task or step ends, the reported total replaces its
         declared `cost`. The tasks of a batch share the units equally.
 
         Call `spend` inside the step that spent the units. Code outside steps runs again in each
-        replay, so the units would be counted again. Raises InvalidInput (invalid-limit) for an
-        invalid amount.
+        replay, so the units would be counted again.
+
+        Args:
+            units: The amount that budgets are charged, and that is shown as the cost.
+            tokens: The amount that the quotas of limits are charged. Defaults to `units`. Pass it
+                if `units` is a price.
+
+        Raises:
+            InvalidInput: An amount is not valid (`invalid-limit`).
         """
         from coordq.work.limits.model import check_units
 
         units = check_units("spend", units)
+        tokens = units if tokens is None else check_units("tokens", tokens)
         if self._tasks:
             for task in self._tasks:
-                task.spend(units / len(self._tasks))
+                task.spend(units / len(self._tasks), tokens=tokens / len(self._tasks))
             return
         with _SPENDING:
             self.spent = check_units("spend", (self.spent or 0.0) + units)
+            self._tokens = check_units("tokens", self._tokens + tokens)
             if step := self._step:
-                step.scope.run.steps.note_spending(step, units)
+                step.scope.run.steps.note_spending(step, units, tokens)
             if self._on_spend is not None and isinstance(self._claim, Claim):
-                self._on_spend(self._claim, self.spent)
+                self._on_spend(self._claim, self.spent, self._tokens)
         budget = self._claim.spec.budget
         if budget is not None and self._step is None and self.spent - units >= budget:
             warn_once(

@@ -111,7 +111,13 @@ def resume(ctx: Context, claim: Claim, answer: WaitAnswer) -> bool:
         return False
     ctx._claim = claim
     ctx.spent = None  # Redis tracks spending per claim, so the new claim starts from zero.
+    ctx._tokens = 0.0
     return True
+
+
+def spent_tokens(ctx: Context) -> float:
+    """Returns the total that the run has reported for its task's limits."""
+    return ctx._tokens
 
 
 async def close_writer(ctx: Context, *, may_write: bool) -> None:

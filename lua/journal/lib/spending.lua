@@ -9,7 +9,7 @@ local function record_write_spending(write)
   local budgets = {}
   if write.total then
     --- @include limits/lib/charge_spending
-    charge_spending(write.member, write.total)
+    charge_spending(write.member, write.tokens)
   end
   if write.owners ~= '' then
     --- @include limits/lib/update_budget

@@ -4,10 +4,11 @@ journal/lib/writes: rejects a run's write if Redis has lost one of the run's ear
 A failover can lose the last writes of a run while its lease survives. Without this check, the run
 would continue and leave a hole in its journal or its output.
 
-A run sends one write at a time, with the label "<serial> <previous> <total> <owners>":
+A run sends one write at a time, with the label "<serial> <previous> <total> <tokens> <owners>":
   serial    the write's number within the run, starting at 1, or 0 for an unnumbered write
   previous  the serial of the last write that Redis has confirmed to the run, or 0
-  total     what the run has spent so far, or "-" if the last write had the same total
+  total     what the run has spent so far, or "-" if the last write had the same totals
+  tokens    the total that the task's limits are charged, unless `total` is "-"
   owners    the comma-separated IDs of the tasks on this shard whose budgets are charged
 
 The field last_write of journal:<id> is "<fence> <serial>" of the last write that was stored.
@@ -15,17 +16,19 @@ The field last_write of journal:<id> is "<fence> <serial>" of the last write tha
 coordq/work/tasks/journal/model.py builds the fields of a write by position.
 ]]
 --- @include journal/lib/last_write
--- Parses the label "<serial> <previous> <total> <owners>" that a run sends with each write, and
--- compares it with the last stored write. In the result, `follows_hole` means that an earlier write
--- was lost, so this write must be rejected. `is_repeat` means that this write or a later one is
--- already stored. `last_write` is optional; see last_write_of.
+-- Parses the label that a run sends with each write, and compares it with the last stored write. In
+-- the result, `follows_hole` means that an earlier write was lost, so this write must be rejected.
+-- `is_repeat` means that this write or a later one is already stored. `last_write` is optional; see
+-- last_write_of.
 local function read_write(member, label, last_write)
-  local serial, previous, total, owners = string.match(label, '^(%d+) (%d+) (%S+) (%S*)$')
+  local serial, previous, total, tokens, owners =
+    string.match(label, '^(%d+) (%d+) (%S+) (%S+) (%S*)$')
   local last, has_written = last_write_of(member, last_write)
   return {
     member = member,
     serial = serial,
     total = tonumber(total),
+    tokens = tonumber(tokens),
     owners = owners,
     is_first_of_task = not has_written,
     follows_hole = last < tonumber(previous),

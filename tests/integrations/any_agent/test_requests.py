@@ -526,13 +526,15 @@ def test_an_inner_block_keeps_the_options_of_the_outer_one(tasks: Tasks) -> None
     tasks.client.limits.set("model", quota="100000/365days")
 
     def run() -> None:
-        with durable_models(limits=["model"], cost=lambda _: 7), durable_models():
+        outer = durable_models(limits=["model"], cost=lambda _: 0.25, tokens=lambda _: 7)
+        with outer, durable_models():
             chat(tasks.url, "hello")
 
     handle = tasks.start(run)
     handle.result(60)
 
     assert (tasks.client.limits.get("model").spent, tasks.log(handle)) == (7, "")
+    assert tasks.spent(handle) == 0.25
 
 
 def test_an_unrelated_error_after_a_failed_request_is_retried(tasks: Tasks) -> None:

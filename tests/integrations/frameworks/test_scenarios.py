@@ -257,26 +257,26 @@ def test_a_used_up_budget_stops_the_agent(runs: AgentRuns) -> None:
     ],
     indirect=["runs"],
 )
-def test_a_cost_function_counts_for_both_the_limit_and_the_budget(
+def test_cost_is_for_the_budget_and_tokens_is_for_the_limits(
     runs: AgentRuns, function: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The guide's functions leave out cached tokens. A price would make the limit useless."""
+    """The guide's functions leave out cached tokens."""
     example = runpy.run_path(str(DOCS / "examples/agents/uncached_tokens.py"))
-    monkeypatch.setitem(application.OPTIONS, "cost", example[function])
-    runs.client.limits.set("model", quota="100000/365days")
     runs.provider.cached_tokens = 30
 
-    handle = runs.start(limit="model", budget=100_000)
+    def charged(limit: str, **options: Any) -> tuple[float, float]:
+        monkeypatch.setattr(application, "OPTIONS", options)
+        runs.client.limits.set(limit, quota="100000/365days")
+        handle = runs.start(limit=limit, budget=100_000)
+        handle.result(60)
+        return runs.client.tasks.budgets(handle.id)[0].spent, runs.client.limits.get(limit).spent
 
-    handle.result(60)
-    uncached = runs.provider.calls[0].tokens - 30
-    assert runs.client.tasks.budgets(handle.id)[0].spent == uncached
-    assert runs.client.limits.get("model").spent == uncached
+    with_price = charged("priced", cost=lambda _: 0.25)
+    without_cached = charged("uncached", tokens=example[function])
 
-    monkeypatch.setitem(application.OPTIONS, "cost", lambda _: 0.25)
-    with pytest.raises(TaskFailed, match="whole number of tokens"):
-        runs.start(limit="model").result(60)
-    assert len(runs.provider.calls) == 2
+    tokens = runs.provider.calls[0].tokens
+    assert with_price == (0.25, tokens)
+    assert without_cached == (tokens, tokens - 30)
 
 
 @pytest.mark.usefixtures("worker")

@@ -172,6 +172,32 @@ def plain(ctx: Context[Client], name: str, spends: float | None = None) -> str:
     return call(ctx, name, spends)
 
 
+def priced(ctx: Context[Client], price: float) -> None:
+    """Pays a price for 30 tokens in a nested step, in a plain step and outside steps."""
+
+    def tool() -> None:
+        ctx.step.options(limits=["api"], cost=100)("call", ctx.spend, price, tokens=30)
+
+    ctx.step.options(limits=["outer"], cost=100)("tool", tool)
+    ctx.sleep(0.001)
+    ctx.step("plain", ctx.spend, price, tokens=30)
+    ctx.spend(price, tokens=30)
+
+
+agent.task(priced)
+agent.task(name="priced_isolated", isolation="process")(priced)
+
+
+@agent.task
+def priced_then_held(ctx: Context[Client], *, replays: bool) -> None:
+    """Pays a price for 600 tokens, and then holds a call that expects as many."""
+    step = ctx.step.options(limits=["api"], cost=600)
+    step("first", ctx.spend, 0.5, tokens=600)
+    if replays:
+        ctx.sleep(0.001)
+    step("second", call, ctx, "held")
+
+
 both_kinds = pytest.mark.parametrize("task", ["ask", "ask_sync"])
 
 
@@ -332,6 +358,40 @@ def test_steps_use_what_their_task_has_reserved(client: Client) -> None:
 
     assert handle.result(50) == 4
     expect(client, spent=200)
+
+
+@pytest.mark.parametrize(
+    ("task", "price"), [("priced", 0.25), ("priced", 50), ("priced_isolated", 50)]
+)
+def test_the_budget_counts_the_price_and_each_limit_counts_tokens(
+    client: Client, task: str, price: float
+) -> None:
+    """Redis keeps the highest total, so only a price above the tokens reveals every mix-up."""
+    for name in ("api", "outer", "whole"):
+        client.limits.set(name, quota=YEARLY)
+
+    handle = client.tasks.enqueue(task, {"price": price}, limits=["whole"], cost=500, budget=200)
+    handle.result(60)
+
+    assert client.tasks.budgets(handle.id)[0].spent == 3 * price
+    assert client.history.get(handle.id).cost == 3 * price
+    assert sum(step.cost for step in client.tasks.steps(handle.id)) == 2 * price
+    expect(client, "api", spent=30)
+    expect(client, "outer", spent=30)
+    expect(client, "whole", spent=90)
+
+
+@pytest.mark.parametrize("replays", [False, True])
+def test_tokens_and_not_prices_use_up_what_a_task_has_reserved(
+    client: Client, *, replays: bool
+) -> None:
+    """Only 400 of the reserved tokens are left, so the second step takes 200 from the limit."""
+    client.limits.set("api", quota="2000/365days")
+
+    client.tasks.enqueue("priced_then_held", {"replays": replays}, limits=["api"], cost=1000)
+
+    wait_until(lambda: "held" in called)
+    expect(client, spent=1200)
 
 
 def test_a_task_cannot_reserve_from_a_bucket_for_its_steps(client: Client) -> None:

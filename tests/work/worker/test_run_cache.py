@@ -332,15 +332,17 @@ def test_spending_and_the_fence_follow_the_claims(client: Client) -> None:
     async def body(ctx: Context) -> Any:
         fences = set()
         for _ in range(3):
-            await ctx.step("pay", ctx.spend, 10)
+            await ctx.step("pay", ctx.spend, 10, tokens=100)
             fences.add(await ctx.step("fence", lambda: ctx.fence))
             await ctx.sleep(0.001)
         return len(fences)
 
+    client.limits.set("api", quota="1000/365days")
     with caching_worker(client, agent_with(body)):
-        handle = run_without_replay(client, 3, budget=31)
+        handle = run_without_replay(client, 3, budget=31, limits=["api"])
 
     assert client.history.get(handle.id).cost == 30
+    assert client.limits.get("api").spent == 300
 
 
 def test_a_resumed_run_can_time_out_and_be_cancelled(client: Client) -> None:

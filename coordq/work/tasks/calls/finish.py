@@ -79,7 +79,9 @@ class TaskOutcome:
     delay_ms: int = 0
     """The delay before the next run. For suspend, the sleep time or timeout (0 means none)."""
     units: float | None = None
-    """The run's cost in quota units. None means the cost that the task declared."""
+    """What the run has spent. If it is None, limits keep the cost that the task declared."""
+    tokens: float | None = None
+    """What the task's limits are charged instead of `units`."""
     condition_values: str = ""
     """Which flow conditions the result satisfies, if the worker evaluated them itself."""
     last_write: int = 0
@@ -148,7 +150,8 @@ def finish(
         has_remark = outcome.has_clean_up is not None or outcome.is_cached
         if outcome.units is not None or outcome.last_write or has_remark:
             units = "-" if outcome.units is None else format_decimal(outcome.units)
-            kind = f"{kind} {units} {outcome.last_write}"
+            tokens = units if outcome.tokens is None else format_decimal(outcome.tokens)
+            kind = f"{kind} {units} {tokens} {outcome.last_write}"
             if has_remark:
                 kind += " c" if outcome.is_cached else f" {outcome.has_clean_up:d}"
         args += (

@@ -90,6 +90,8 @@ class Entry:
     duration_ms: float = 0
     cost: float = 0
     """The units that this attempt of the step reported with `ctx.spend`."""
+    limit_tokens: float = 0
+    """The tokens that the attempt reported for limits, if they differ from `cost`."""
     over_budget: bool = False
     """Whether this is a clean-up step that started even though a budget was used up."""
     optional: bool = False
@@ -251,11 +253,12 @@ class WriteLabel(NamedTuple):
     serial: int = 0
     previous: int = 0
     total: float | None = None
+    tokens: float = 0
     owners: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         total = "-" if self.total is None else repr(self.total)
-        return f"{self.serial} {self.previous} {total} {','.join(self.owners)}"
+        return f"{self.serial} {self.previous} {total} {self.tokens} {','.join(self.owners)}"
 
 
 NOT_COUNTED: Final = WriteLabel()

@@ -142,7 +142,8 @@ class StepLimits:
 
         Each is a (holder, limiter) pair.
         """
-        self._used_cost = sum(entry.cost for entry in run.journal.outcomes.values())
+        outcomes = run.journal.outcomes.values()
+        self._used_cost = sum(entry.limit_tokens or entry.cost for entry in outcomes)
         """How much of the task's declared `cost` its steps have already used.
 
         This is the sum of the actual spending in earlier runs and the estimated costs of steps that
@@ -164,7 +165,7 @@ class StepLimits:
 
         Steps that reported their actual cost are skipped, because they are already counted.
         """
-        if step.stored is not None and not step.stored.cost:
+        if step.stored is not None and not (step.stored.limit_tokens or step.stored.cost):
             self._take_from_task(step)
 
     async def acquire(self, step: StepCall) -> bool:
@@ -218,7 +219,7 @@ class StepLimits:
         spec = self._run.claim.spec
         if set(spec.limits).isdisjoint(step.options.limits):
             return 0.0
-        left: float = spec.cost - self._used_cost - self._run.steps.spent
+        left: float = spec.cost - self._used_cost - self._run.steps.spent_tokens
         units = max(0.0, min(left, step.options.cost))
         self._used_cost += units
         return units

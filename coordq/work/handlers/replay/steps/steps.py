@@ -122,6 +122,7 @@ class StepCall(DurableCall):
         self.called_at = clock.monotonic()
         self.began_at = 0.0
         self.cost = 0.0
+        self.tokens = 0.0
         self.is_over_budget = False
         self.is_abandoned = False
         """Whether the step ended without a result. A thread that is still running it must stop."""
@@ -140,6 +141,7 @@ class StepCall(DurableCall):
         step.error = None
         step.has_unvalidated_result = False
         step.cost = 0.0
+        step.tokens = 0.0
         step.is_over_budget = False
         step.is_abandoned = False
         return step
@@ -228,6 +230,7 @@ class StepCall(DurableCall):
             entry.attempt = self.attempt
             entry.duration_ms = round((clock.monotonic() - self.began_at) * 1000, 3)
             entry.cost = self.cost
+            entry.limit_tokens = 0 if self.tokens == self.cost else self.tokens
             entry.over_budget = self.is_over_budget
         return entry
 
@@ -250,17 +253,18 @@ class Steps:
         self.timeouts: dict[StepCall, asyncio.Timeout] = {}
         """The timeouts of the running steps."""
         self._loop_of_timeouts: asyncio.AbstractEventLoop | None = None
-        self.spent = 0.0
-        """The total that steps have reported with `ctx.spend` in this run."""
+        self.spent_tokens = 0.0
+        """The tokens that steps have reported with `ctx.spend` in this run."""
         self.limits: StepLimits | None = None
         """The permit manager, created when the first step with limits is called."""
 
-    def note_spending(self, step: StepCall, units: float) -> None:
-        """Records units that a step has reported with `ctx.spend`."""
+    def note_spending(self, step: StepCall, units: float, tokens: float) -> None:
+        """Records what a step has reported with `ctx.spend`."""
         step.cost += units
-        self.spent += units
+        step.tokens += tokens
+        self.spent_tokens += tokens
         if self.limits is not None:
-            self.limits.note_spending(step, units)
+            self.limits.note_spending(step, tokens)
 
     def release_data(self) -> None:
         """Drops failed steps and their tracebacks once the run is over."""

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -37,15 +37,22 @@ FRESH_S: Final = 0.02
 """How long a budget balance from Redis is cached for deciding whether the next step may start."""
 
 
+class _Total(NamedTuple):
+    """What a run has spent so far: `units` for its budgets, and `tokens` for its limits."""
+
+    units: float
+    tokens: float
+
+
 @dataclass(slots=True)
 class _Account:
     """The spending of one run. The totals are None until the run first reports spending."""
 
     claim: Claim
-    total: float | None = None
-    recorded: float | None = None
+    total: _Total | None = None
+    recorded: _Total | None = None
     """The total that Redis has confirmed."""
-    written: float | None = None
+    written: _Total | None = None
     """The total spending that was sent along with the run's last write, such as a step result.
 
     Totals that were sent separately are not recorded here, so the next write sends them again. A
@@ -81,10 +88,10 @@ class SpendingRecorder:
         self._sender = BackgroundTasks()
         self._is_sending = False
 
-    def report(self, claim: Claim, total: float) -> None:
+    def report(self, claim: Claim, units: float, tokens: float) -> None:
         """Sets a run's total spending. Can be called from any thread, even after the run ends."""
         with self._lock, suppress(RuntimeError):  # a late thread may find the loop closed
-            self._account_of(claim).total = total
+            self._account_of(claim).total = _Total(units, tokens)
             if not self._is_sending:
                 self._is_sending = True
                 start = self._sender.keep_running
@@ -110,8 +117,8 @@ class SpendingRecorder:
         account.is_writing = True
         account.budgets.clear()
         try:
-            await self._charge_budgets(account, set(owners) - set(local_owners), total)
-            reply = await send(label._replace(total=total))
+            await self._charge_budgets(account, set(owners) - set(local_owners), total.units)
+            reply = await send(label._replace(total=total.units, tokens=total.tokens))
         finally:
             account.is_writing = False
         account.recorded = account.written = total
@@ -128,8 +135,8 @@ class SpendingRecorder:
         total = account.total if account else None
         if account is None or total is None or total == account.recorded:
             return
-        await self._charge_budgets(account, claim.spec.budget_owners(claim.id), total)
-        await self._engine().run(spend(claim.key, total))
+        await self._charge_budgets(account, claim.spec.budget_owners(claim.id), total.units)
+        await self._engine().run(spend(claim.key, total.tokens))
         account.recorded = total
 
     async def check(self, claim: Claim, what: str) -> None:

@@ -448,6 +448,7 @@ class Executor:
             await self._context_backend.spending.end_run(run.claim)
         if outcome is not None:
             outcome.units = ctx.spent
+            outcome.tokens = run_control.spent_tokens(ctx)
             # Record the number of the run's last write to Redis. An isolated handler writes from
             # its own process, so keep the number that it reported.
             outcome.last_write = run_control.last_write(ctx) or outcome.last_write
@@ -662,7 +663,7 @@ class Executor:
             run.undo_cancellation(None)
         if outcome is not None and outcome.units is not None:
             # Report the spending again, in case the isolated process could not reach Redis.
-            ctx.spend(outcome.units)
+            ctx.spend(outcome.units, tokens=outcome.tokens)
         return outcome
 
     # -- Keeping waiting runs in memory ------------------------------------------------------------

@@ -395,12 +395,12 @@ class TaskRunner:
                 from coordq.work.flows.large_results import store_result
             return await store_result(self._engine, active.claim, outcome)
         except InvalidInput as error:
-            return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
+            instead = await self._executor.refuse(active.claim, error)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             _log.error("task %s: storing its result failed: %s", outcome.id, error)
             reason = f"its result could not be stored: {error}"
-            postponed = outcomes.snoozed(active.claim, INPUTS_RETRY_S, because=reason)
-            return replace(postponed, units=outcome.units)
+            instead = outcomes.snoozed(active.claim, INPUTS_RETRY_S, because=reason)
+        return replace(instead, units=outcome.units, tokens=outcome.tokens)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None) -> None:  # noqa: C901 - calls would cost time
         """Records an outcome in the statistics, and commits it.
