@@ -80,7 +80,7 @@ def _no_engine() -> NoReturn:
 
 
 class _NoSpending(SpendingRecorder):
-    def report(self, claim: Claim, total: float, /) -> None:
+    def report(self, claim: Claim, units: float, tokens: float, /) -> None:
         """Ignores what a handler has spent."""
 
 

@@ -30,7 +30,7 @@ async def with_block(sdk: Any, prompt: str, tools: Tools = ()) -> Answer:
         {"role": "system", "content": INSTRUCTIONS},
         {"role": "user", "content": prompt},
     ]
-    by_name = {tool.__name__: durable_tool(tool, approval=True) for tool in tools}
+    by_name: dict[str, Any] = {tool.__name__: durable_tool(tool, approval=True) for tool in tools}
     options: dict[str, Any] = {"model": MODEL, "stream_options": {"include_usage": True}}
     if tools:
         functions = [{"name": name, "parameters": ORDER} for name in by_name]

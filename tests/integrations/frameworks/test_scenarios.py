@@ -264,19 +264,19 @@ def test_cost_is_for_the_budget_and_tokens_is_for_the_limits(
     example = runpy.run_path(str(DOCS / "examples/agents/uncached_tokens.py"))
     runs.provider.cached_tokens = 30
 
-    def charged(limit: str, **options: Any) -> tuple[float, float]:
+    def charged(limit: str, **options: Any) -> list[float]:
         monkeypatch.setattr(application, "OPTIONS", options)
         runs.client.limits.set(limit, quota="100000/365days")
         handle = runs.start(limit=limit, budget=100_000)
         handle.result(60)
-        return runs.client.tasks.budgets(handle.id)[0].spent, runs.client.limits.get(limit).spent
+        return [runs.client.tasks.budgets(handle.id)[0].spent, runs.client.limits.get(limit).spent]
 
     with_price = charged("priced", cost=lambda _: 0.25)
     without_cached = charged("uncached", tokens=example[function])
 
     tokens = runs.provider.calls[0].tokens
-    assert with_price == (0.25, tokens)
-    assert without_cached == (tokens, tokens - 30)
+    assert with_price == [0.25, tokens]
+    assert without_cached == [tokens, tokens - 30]
 
 
 @pytest.mark.usefixtures("worker")
