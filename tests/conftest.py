@@ -57,6 +57,15 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 PROCESSES_MAX = 8
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Keeps pytest from rewriting coordq's modules, as it does for any package with a plugin.
+
+    On Python 3.11.7, two threads that import such modules at the same time may raise SystemError.
+    """
+    hook: Any = config.pluginmanager.rewrite_hook
+    getattr(hook, "_must_rewrite", set()).discard("coordq")
+
+
 def pytest_xdist_auto_num_workers() -> int:
     """`-n auto`: one process more than processors, because tests often wait."""
     return min(PROCESSES_MAX, (os.cpu_count() or 1) + 1)
