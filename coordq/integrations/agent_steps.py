@@ -25,6 +25,7 @@ from coordq.base import clock
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.handler_state import current_message
+from coordq.base.masking import find_secrets, mask_texts
 from coordq.base.names import KEY_MAX
 from coordq.base.terminal import printable
 from coordq.base.wording import warn_once
@@ -64,6 +65,21 @@ _PERMANENT_429_PHRASES: Final = ("insufficient_quota", "Request too large")
 
 Either the account has no credit, or a single request is larger than the rate limit allows.
 """
+_SECRET_HEADER: Final = re.compile(r"auth|key|token|secret|cookie", re.IGNORECASE)
+"""Gateways have their own names for the header with a key, such as `Helicone-Auth`."""
+_CREDENTIAL: Final = re.compile(r"[^\s;=]{8,}")
+"""Shorter words are placeholders, such as "none", or schemes. Masking them would garble errors."""
+
+ENDED_EARLY: Final = "The model's answer has ended before it was complete."
+CUT_OFF_CALL: Final = (
+    "The model's answer was cut off in a tool call, so no tool was run. Unless a content filter "
+    "has stopped it, raise max_tokens or ask for less, and then retry the task."
+)
+CUT_OFF_REASONS: Final = frozenset(
+    {"length", "max_tokens", "MAX_TOKENS", "incomplete", "content_filter", "refusal"}
+    | {"context_exceeded", "model_context_window_exceeded"}
+)
+"""The finish reasons with which providers stop a model in the middle of its answer."""
 
 
 def unsupported(what: str, advice: str, *, has_alternative: bool = False) -> Exception:
@@ -325,10 +341,11 @@ def blame_response(ctx: Context, error: Exception, key: str) -> None:
 # -- Handling errors from model providers ----------------------------------------------------------
 
 
-async def ask_provider(request: Awaitable[Any]) -> Any:
+async def ask_provider(request: Awaitable[Any], http_request: Any = None) -> Any:
     """Awaits a request to a model provider inside a step, and classifies its errors.
 
     A rejected request is marked as not retryable. An HTTP 429 with Retry-After raises RateLimited.
+    Pass `http_request` if the errors do not refer to it, so that its credentials are masked.
     """
     try:
         with set_temporarily(in_model_call, True):  # noqa: FBT003 - it is the value
@@ -336,6 +353,7 @@ async def ask_provider(request: Awaitable[Any]) -> Any:
     except ControlException:
         raise
     except Exception as error:
+        mask_credentials(error, http_request)
         # Find the provider SDK's own error, which has a `status_code`. The framework may have
         # wrapped it.
         wrapped = causes(error, only_wrapped=True)
@@ -351,6 +369,40 @@ async def ask_provider(request: Awaitable[Any]) -> Any:
             if seconds > 0:
                 raise RateLimited(min(seconds, WAIT_MAX_S)) from error
         raise
+
+
+def mask_credentials(error: Exception, http_request: Any = None) -> None:
+    """Masks the API keys and cookies of a failed request in its error, which will be stored.
+
+    Some servers repeat a wrong key, and httpx quotes a malformed one.
+    """
+    errors = list(causes(error))
+    responses = [vars(one).get("response") for one in errors]
+    secrets = [key for one in [http_request, *errors, *responses] for key in _credentials_of(one)]
+    # Pydantic AI and botocore copy the headers of the response into their errors.
+    fields = find_secrets([vars(one) for one in errors])
+    secrets += [text for name, text in fields if name.lower() == "set-cookie"]
+    secrets.sort(key=len, reverse=True)  # One secret may contain another.
+    for one in errors:
+        one.args = tuple(mask_texts(one.args, secrets))
+        for name, value in vars(one).items():
+            if type(value) in {str, dict, list}:
+                vars(one)[name] = mask_texts(value, secrets)
+    for response in responses:
+        if body := getattr(response, "_content", None):  # The body is stored too.
+            masked = mask_texts(body.decode("latin-1"), secrets)
+            vars(response)["_content"] = masked.encode("latin-1")
+
+
+def _credentials_of(owner: Any) -> list[str]:
+    """Returns the credentials in an httpx request, or in the request of an error or a response."""
+    try:
+        request = getattr(owner, "request", owner)
+        fields = [*request.headers.items(), *request.url.params.items()]
+    except (AttributeError, RuntimeError):  # httpx raises RuntimeError if there is no request.
+        return []
+    values = [value for name, value in fields if _SECRET_HEADER.search(name)]
+    return _CREDENTIAL.findall(" ".join(values))
 
 
 def is_permanent_429(error: BaseException) -> bool:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from coordq.base.content_hash import digest
 from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 Json = dict[str, Any]
 
@@ -157,6 +158,7 @@ class AnswerReader:
         """The names of the tools that the model calls."""
         self._read_until = 0
         self._is_complete = False
+        self._is_cut_off = False
         self._characters = 0
         self._usage: Json = {}
 
@@ -185,14 +187,21 @@ class AnswerReader:
             self._is_complete = document is not None
             text = "".join(map(self._read, document if isinstance(document, list) else [document]))
         if not self._is_complete:
-            error = {"error": {"message": "The model's answer has ended before it was complete."}}
+            error = {"error": {"message": agent_steps.ENDED_EARLY}}
             raise ProviderError(HTTPStatus.BAD_GATEWAY.value, json.dumps(error))
         return text
+
+    def check_tool_calls(self) -> None:
+        """Raises ProviderError if a tool call may be cut off. A retry would end in the same way."""
+        if self._is_cut_off and self.tools:
+            error = {"error": {"message": agent_steps.CUT_OFF_CALL}}
+            raise mark_final(ProviderError(HTTPStatus.BAD_REQUEST.value, json.dumps(error)))
 
     def _read(self, event: object) -> str:
         """Reads one event, or a whole answer, and returns its text."""
         _raise_if_error(event)
         self._is_complete |= _is_last(event)
+        self._is_cut_off |= _finish_reason(event) in agent_steps.CUT_OFF_REASONS
         self._usage |= {name: value for name, value in _usage_in(event).items() if value}
         text = ""
         for part in _parts_of(event):
@@ -268,13 +277,24 @@ def _is_last(event: object) -> bool:
     match event:
         case {"type": "message_stop" | "response.completed" | "response.incomplete"}:
             return True
+        case {"choices": _} | {"candidates": _} | {"promptFeedback": _}:
+            return bool(_finish_reason(event))
+    return False
+
+
+def _finish_reason(event: object) -> str:
+    match event:
         case (
             {"choices": [{"finish_reason": reason}, *_]}
             | {"candidates": [{"finishReason": reason}, *_]}
             | {"promptFeedback": {"blockReason": reason}}
-        ):
-            return bool(reason)
-    return False
+            | {"stop_reason": reason}
+            | {"delta": {"stop_reason": reason}}
+            | {"status": reason}
+            | {"response": {"status": reason}}
+        ) if reason:
+            return str(reason)
+    return ""
 
 
 def _usage_in(event: object) -> Json:
@@ -306,7 +326,7 @@ def _parts_of(event: object) -> Iterator[Json]:
                 yield from item["content"] if item.get("type") == "message" else [item]
         # Single parts in the streams of Responses and of Anthropic.
         case (
-            {"type": "response.output_item.done", "item": part}
+            {"type": "response.output_item.added" | "response.output_item.done", "item": part}
             | {"type": "content_block_start", "content_block": part}
             | {"type": "content_block_delta", "delta": part}
         ):

@@ -15,7 +15,6 @@ from weakref import ref
 
 from coordq.base.durations import Duration
 from coordq.base.import_hooks import when_imported
-from coordq.base.masking import mask_texts
 from coordq.errors import InvalidOption
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import TEXT_MAX
@@ -37,16 +36,13 @@ from coordq.integrations.bridge import (
     interruptible,
 )
 from coordq.work.handlers.current import find_task_context
-from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.stored_error import MESSAGE_MAX, stored_message
 
 _STORED_HEADERS: Final = ("content-type", "request-id", "x-request-id")
-_KEY_HEADERS: Final = ("authorization", "api-key", "x-api-key", "x-goog-api-key")
-_KEY_MIN: Final = 8
-"""Shorter API keys are placeholders, such as "none". Masking them would garble messages."""
 _READABLE_MAX: Final = 64 * 1024
 """The size in bytes above which an answer is compressed, although it is not a stream."""
 _ERROR_MAX: Final = 8 * 1024
@@ -271,12 +267,10 @@ class _ModelStep:
 
     async def _attempt(self, ctx: Any, keys: StepKeys, key: str) -> Any:
         reader = AnswerReader()
-        try:
-            headers = await agent_steps.ask_provider(self._send_and_read(ctx, reader))
-        except Exception as error:
-            self._mask_api_key(error)
-            raise
+        reading = self._send_and_read(ctx, reader)
+        headers = await agent_steps.ask_provider(reading, self.http_request)
         self._spend(reader)
+        reader.check_tool_calls()
         # A stream repeats most of its bytes in every event. Other answers stay readable.
         is_compressed = reader.is_stream or len(reader.content) > _READABLE_MAX
         body = base64.b64encode(zlib.compress(reader.content)) if is_compressed else reader.content
@@ -333,15 +327,6 @@ class _ModelStep:
             return
         for start in range(0, len(text), TEXT_MAX):
             await ctx.emit(text[start : start + TEXT_MAX])
-
-    def _mask_api_key(self, error: Exception) -> None:
-        """Masks the key in an error. Servers repeat a wrong key, and httpx quotes a bad one."""
-        values = [self.http_request.headers.get(name, "") for name in _KEY_HEADERS]
-        values.append(self.http_request.url.params.get("key", ""))
-        keys = [value.removeprefix("Bearer ").strip() for value in values]
-        real_keys = [key for key in keys if len(key) >= _KEY_MIN]
-        for cause in causes(error):
-            cause.args = tuple(mask_texts(cause.args, real_keys))
 
     def _spend(self, reader: AnswerReader) -> None:
         model = self.request.model

@@ -32,6 +32,9 @@ from coordq.work.tasks.journal.model import Entry
 
 _MODEL: Final = "model"
 _OUTPUT_SCHEMAS: Final = ("ls_structured_output_format", "response_format", "response_json_schema")
+_FINISH_FIELDS: Final = ("normalized_finish_reason", "finish_reason", "stop_reason", "done_reason")
+_SEND_FINISH_REASON: Final = ("anthropic", "google_genai")
+"""The providers that always say why an answer has ended. LangChain checks OpenAI and Bedrock."""
 _ANSWERS: Final = TypedValues("the model")
 
 
@@ -113,12 +116,27 @@ class ModelCall:
             if not error.is_retryable:
                 mark_final(error)
             raise
+        is_cut_off = self._finish_reason(answer) in agent_steps.CUT_OFF_REASONS
         tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
         name = answer.response_metadata.get("model_name")
         self.caller.options.spend(answer, model=name, tokens=tokens)
+        # LangChain completes half a JSON text, so the arguments of such a call look valid.
+        if is_cut_off and (answer.tool_calls or answer.invalid_tool_calls):
+            raise mark_final(ValueError(agent_steps.CUT_OFF_CALL))
         for call in answer.tool_calls if emits_events else ():
             await emit_tool_call(self.ctx, call["id"], call["name"], call["args"])
         return _ANSWERS.dump(answer)
+
+    def _finish_reason(self, answer: AIMessage) -> str | None:
+        """Returns why the answer has ended. Raises ConnectionError if its stream broke off."""
+        facts = answer.response_metadata
+        reason = next((str(facts[name]) for name in _FINISH_FIELDS if facts.get(name)), None)
+        # Gemini answers a blocked prompt with feedback only.
+        is_expected = facts.get("model_provider") in _SEND_FINISH_REASON
+        is_expected &= "prompt_feedback" not in facts
+        if not reason and is_expected and self.model.require_finish_signal is not False:
+            raise ConnectionError(agent_steps.ENDED_EARLY)
+        return reason
 
     def _emits_events(self) -> bool:
         return self.caller.options.events and self._is_user_facing()

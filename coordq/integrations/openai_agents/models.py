@@ -15,6 +15,7 @@ from agents.usage import deserialize_usage, serialize_usage
 from openai.types import responses
 from openai.types.responses import Response
 
+from coordq.base.json_fields import parse_object
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import unsupported
@@ -203,6 +204,7 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
             _spend(run, model, agents.ModelResponse([], usage, None))
         raise
     _spend(run, model, response)
+    _check_tool_calls(request, response, is_streamed=is_streamed)
     for item in response.output if run.emits_events else ():
         if item.type == "function_call":
             await emit_tool_call(run.ctx, item.call_id, item.name, item.arguments)
@@ -211,6 +213,28 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
         "usage": serialize_usage(response.usage),
         **{name: getattr(response, name) for name in _PLAIN_FIELDS},
     }
+
+
+def _check_tool_calls(
+    request: dict[str, Any], response: agents.ModelResponse, *, is_streamed: bool
+) -> None:
+    """Raises if a tool call was cut off. The SDK hides the finish reason of Chat Completions.
+
+    If the model itself has written invalid JSON, the SDK tells the model, and runs no tool.
+    """
+    functions = [tool for tool in request["tools"] if isinstance(tool, agents.FunctionTool)]
+    need_arguments = {tool.name for tool in functions if tool.params_json_schema.get("required")}
+    max_tokens = request["model_settings"].max_tokens
+    is_at_limit = max_tokens and response.usage.output_tokens >= max_tokens
+    for item in response.output:
+        if item.type != "function_call" or item.name not in need_arguments:
+            continue
+        if parse_object(item.arguments):
+            continue
+        if is_streamed and not response.usage.total_tokens:  # The usage comes last.
+            raise ConnectionError(agent_steps.ENDED_EARLY)
+        if is_at_limit or not item.arguments:  # Without arguments, the tool would use its defaults.
+            raise mark_final(agents.ModelBehaviorError(agent_steps.CUT_OFF_CALL))
 
 
 async def emit_results(run: SdkRun, items: Any) -> None:

@@ -304,10 +304,12 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and find_task_context():
-                if self._options.emit:
-                    _check_stream_has_ended(response)
+                _check_stream_has_ended(response, emits=self._options.emit)
                 tokens = response.usage.total_tokens
                 self._options.spend(response, model=response.model_name, tokens=tokens)
+                # Pydantic AI would run the tool if the arguments are empty, or valid so far.
+                if response.finish_reason == "length" and response.tool_calls:
+                    raise mark_final(ai.IncompleteToolCall(agent_steps.CUT_OFF_CALL))
                 if self._options.events and is_request:
                     await tool_events.emit_calls(params, response)
             return result
@@ -477,6 +479,8 @@ class _Operation:
             with set_temporarily(agent_steps.in_model_call, self.model_run is not None):
                 return await self.body()
         except Exception as error:
+            if self.model_run:
+                agent_steps.mask_credentials(error)
             is_permanent = is_marked_final(error) or retries.is_permanent(error)
             if is_permanent or await falls_back_on(self.fallbacks, error):
                 mark_final(error)
@@ -508,13 +512,15 @@ def _refuse_judged_stream(run: ai.RunContext[Any], model: Model) -> None:
         )
 
 
-def _check_stream_has_ended(response: ai.ModelResponse) -> None:
-    """Raises ConnectionError if a streamed response has neither a finish reason nor usage.
+def _check_stream_has_ended(response: ai.ModelResponse, *, emits: bool) -> None:
+    """Raises ConnectionError if a stream may have ended early, which Pydantic AI would accept.
 
-    Such a response may have been cut off, but Pydantic AI would treat it as complete.
+    Servers that imitate OpenAI may send no finish reason, so their usage counts as one.
     """
     has_reason = "finish_reason" in (response.provider_details or {})
-    if response.provider_url and not has_reason and not response.usage.total_tokens:
+    if response.state == "incomplete" and not has_reason:  # The provider always sends a reason.
+        raise ConnectionError(agent_steps.ENDED_EARLY)
+    if emits and response.provider_url and not has_reason and not response.usage.total_tokens:
         raise ConnectionError(
             f"The stream of the model {response.model_name!r} has ended with neither a finish "
             "reason nor its usage, so the answer may be cut off. If its server never sends these, "
