@@ -60,7 +60,7 @@ def _langchain_agent(api: str, url: str, **options: Any) -> Any:
 def block(api: str, url: str, *, stream: bool) -> str:
     """LangChain without its adapter stands for any framework that completes half a JSON text."""
     with durable_models():
-        graph = _langchain_agent(api, url, streaming=stream)
+        graph = _langchain_agent(api, url, streaming=stream, max_retries=1)
         return str(graph.invoke({"messages": [PROMPT]})["messages"][-1].text)
 
 
