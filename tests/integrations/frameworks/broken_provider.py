@@ -47,7 +47,7 @@ class Answer:
         return {**head, "choices": [choice], "usage": usage}
 
     def chat_stream(self) -> Iterator[Json | None]:
-        whole = self.chat() | {"object": "chat.completion.chunk"}
+        whole: Json = self.chat() | {"object": "chat.completion.chunk"}
         (choice,) = whole["choices"]
 
         def chunk(delta: Json, reason: str | None = None) -> Json:
@@ -93,7 +93,12 @@ class Answer:
     def responses_stream(self) -> Iterator[Json | None]:
         whole = self.responses()
         (item,) = whole["output"]
-        begun = {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
+        begun: Json = {
+            "status": "in_progress",
+            "output": [],
+            "usage": None,
+            "incomplete_details": None,
+        }
         yield {"type": "response.created", "response": whole | begun}
         place = {"output_index": 0, "item_id": "i", "content_index": 0}
         empty: Json = {"content": []} if self.text else {"arguments": ""}
