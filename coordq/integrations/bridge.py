@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import closing, contextmanager
@@ -23,6 +22,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import original_thread
 from coordq.errors import CoordqError
 from coordq.integrations.agent_steps import unsupported
@@ -92,7 +92,7 @@ def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
         except BaseException as end:  # noqa: BLE001 - the caller raises it
             queue.put(end)
 
-    threading.Thread(target=copy_context().run, args=[read], daemon=True).start()
+    BackgroundTasks.start_thread(copy_context().run, read, name="coordq-model-call")
     try:
         while True:
             ctx.raise_if_cancelled()

@@ -308,7 +308,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
                 tokens = response.usage.total_tokens
                 self._options.spend(response, model=response.model_name, tokens=tokens)
                 # Pydantic AI would run the tool if the arguments are empty, or valid so far.
-                if response.finish_reason == "length" and response.tool_calls:
+                if response.finish_reason in agent_steps.CUT_OFF_REASONS and response.tool_calls:
                     raise mark_final(ai.IncompleteToolCall(agent_steps.CUT_OFF_CALL))
                 if self._options.events and is_request:
                     await tool_events.emit_calls(params, response)
