@@ -131,6 +131,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.control_exceptions import Suspended as Suspended
     from coordq.work.tasks.enqueue_hooks import OutgoingTask as OutgoingTask
     from coordq.work.tasks.journal.model import StepRecord as StepRecord
+    from coordq.work.tasks.journal.summary import StepSummary as StepSummary
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options.backoff import Backoff as Backoff
@@ -236,6 +237,7 @@ _MODULE_OF = {
     "ResumeRecord": "coordq.work.tasks.resume.model",
     "RewindPreview": "coordq.work.tasks.rewind.model",
     "StepRecord": "coordq.work.tasks.journal.model",
+    "StepSummary": "coordq.work.tasks.journal.summary",
     "SyncContext": "coordq.work.handlers.context",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",

@@ -24,11 +24,13 @@ from pydantic import BaseModel
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import name_run, parallel_runs_error, short_key
+from coordq.integrations.step_summaries import described
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.identity import running_task, sequential_caller
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED
+from coordq.work.tasks.journal.summary import RECORD
 
 _START: Final = "start of "
 _changed_inputs: Final[WeakKeyDictionary[DurableRun, set[tuple[str, str]]]] = WeakKeyDictionary()
@@ -79,7 +81,7 @@ async def start_run(
         return start
 
     name = name_run(ctx, f"{name}[{start['input']}]", example=example)
-    await ctx.step(short_key(_START + name), record)
+    await described(ctx.step, RECORD)(short_key(_START + name), record)
     return name
 
 

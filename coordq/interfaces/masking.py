@@ -99,11 +99,15 @@ class TaskMask:
         return bool(self._names) or self.args() != self._task.args
 
     def steps(self, steps: list[StepRecord]) -> list[StepRecord]:
-        """Returns the task's steps, with secrets masked in their results and errors."""
-        return [
-            replace(step, result=self._step_result(step.result), errors=self.value(step.errors))
-            for step in steps
-        ]
+        """Returns the task's steps, with secrets masked in their results, errors and summaries."""
+        return list(map(self._step, steps))
+
+    def _step(self, step: StepRecord) -> StepRecord:
+        if summary := step.summary:
+            args, text = (one and self._result(one) for one in (summary.args, summary.text))
+            summary = replace(summary, args=args, text=text)
+        result = self._step_result(step.result)
+        return replace(step, result=result, errors=self.value(step.errors), summary=summary)
 
     def _step_result(self, result: Any) -> Any:
         """Masks a step's result, including secret fields that an agent's tool has changed."""

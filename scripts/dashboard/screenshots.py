@@ -11,7 +11,9 @@ from typing import Final, Literal
 from playwright.sync_api import ViewportSize, sync_playwright
 
 import coordq
-from dashboard import sample
+from benchmarks.provider import LocalProvider
+from coordq.testing import InProcessWorker
+from dashboard import sample, support
 from dashboard.chromium import find_chromium
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
@@ -34,6 +36,16 @@ LOOKS: Final[tuple[Look, ...]] = (
 )
 
 
+def add_agent_run(client: coordq.Client) -> str:
+    """Runs an agent for 30 turns, in which one tool fails. Returns the task's ID."""
+    with LocalProvider() as provider, InProcessWorker(client, support.agent, queues=["support"]):
+        provider.model = support.next_turn
+        args = {"url": provider.url, "question": support.QUESTION}
+        handle = client.tasks.enqueue("answer_ticket", args, queue="support", budget=100_000)
+        handle.result(sample.WAIT_S)
+    return handle.id
+
+
 def add_sample(client: coordq.Client) -> dict[str, str]:
     """Fills the namespace, and returns the addresses of all pages by the name of their picture."""
     ids = sample.add_tasks(client)
@@ -48,7 +60,8 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
         "overview": "/",
         "queues": "/queues",
         "tasks": "/tasks",
-        "task": f"/tasks/show?id={ids['write_report']}",
+        "task": f"/tasks/show?id={add_agent_run(client)}",
+        "task-with-children": f"/tasks/show?id={ids['write_report']}",
         "stuck-task": f"/tasks/show?id={ids['resize_image']}",
         "failed-task": f"/tasks/show?id={client.dead_letters.list(group=group)[0].id}",
         "statistics": "/statistics",
@@ -83,7 +96,7 @@ def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) ->
             for name, path in pages.items():
                 page.goto(link.partition("/?")[0] + path)
                 page.locator("#content .card:visible").first.wait_for()
-                if name == "task":
+                if name == "task-with-children":
                     page.locator("#output").wait_for()
                 if name == "overview":  # this comes from a check in the background
                     page.get_by_text("Tasks that no worker can run").wait_for(timeout=60_000)

@@ -154,6 +154,7 @@ class AnswerReader:
     def __init__(self) -> None:
         self.content = bytearray()
         self.is_stream = False
+        self.texts: list[str] = []
         self.tools: set[str] = set()
         """The names of the tools that the model calls."""
         self._read_until = 0
@@ -217,6 +218,7 @@ class AnswerReader:
                     self.tools.add(name)
             if isinstance(function := part.get("function"), dict):
                 self._characters += len(function.get("arguments") or "")
+        self.texts.append(text)
         return text
 
     def reported_usage(self, model: str) -> ModelUsage | None:

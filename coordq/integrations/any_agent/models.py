@@ -35,10 +35,12 @@ from coordq.integrations.bridge import (
     call_blocking,
     interruptible,
 )
+from coordq.integrations.step_summaries import described, note_answer
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
+from coordq.work.tasks.journal.summary import StepSummary
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.stored_error import MESSAGE_MAX, stored_message
 
@@ -236,6 +238,7 @@ class _ModelStep:
             )
         # The task's `retry_on` names the errors of an SDK, but the SDK never sees these errors.
         step = ctx.step.options(retry_on=Exception, no_retry_on=())
+        step = described(step, StepSummary("model", self.request.model))
         limits = block.options.limits
         estimate = self.request.estimate() if limits else 0
         try:
@@ -336,6 +339,7 @@ class _ModelStep:
             cure = '. Send stream_options={"include_usage": True}' if reader.is_stream else ""
             self.block.warn_once(f"{model} reports no usage, so its tokens are estimated{cure}")
         tokens = usage.input_tokens + usage.output_tokens
+        note_answer(model, "".join(reader.texts), sorted(reader.tools), tokens)
         try:
             self.block.options.spend(usage, model=model, tokens=tokens)
         except Exception as error:

@@ -28,8 +28,8 @@ from coordq.work.handlers.replay.steps.steps import StepCall
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, step_name
+from coordq.work.tasks.journal.timeline import START
 
-START: Final = "start "
 AGENT_KEY: Final = re.compile(r"\[\w{16}[].]")
 """Matches a part of each key that this module chooses."""
 _NAME_MAX: Final = 100

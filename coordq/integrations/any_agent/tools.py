@@ -19,8 +19,9 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, ToolDecision
 from coordq.integrations.any_agent.block import Block, current_block
-from coordq.integrations.any_agent.step_keys import START, ToolInputs, step_keys
+from coordq.integrations.any_agent.step_keys import ToolInputs, step_keys
 from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
+from coordq.integrations.step_summaries import described, note_result, tool_summary
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.current import find_context, find_task_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
@@ -28,6 +29,8 @@ from coordq.work.handlers.replay.identity import framework_call
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.tasks.journal.timeline import START
 from coordq.work.tasks.options.backoff import Backoff
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -122,8 +125,10 @@ class _Tool:
                 for edited, value in (decision.args or {}).items():
                     (kwargs if edited in kwargs else positional.arguments)[edited] = value
             call = partial(function, *positional.args, **kwargs)
+            used = positional.arguments | kwargs  # A reviewer may have edited the arguments.
+            summary = tool_summary(name, {one: used[one] for one in inputs.data})
             with _warning_of_lost_state(block, name, self.function, self._owner(arguments)):
-                return await _run_tool_step(ctx, key, call, self.options)
+                return await _run_tool_step(ctx, key, call, self.options, summary)
 
     def _block_for_one_call(self) -> Block | None:
         """Returns a block for a call in a task that has opened none, and None outside tasks."""
@@ -225,20 +230,36 @@ async def _wait_for_approval(
 
 
 async def _run_tool_step(
-    ctx: Any, key: str, call: Callable[[], Awaitable[Any]], options: dict[str, Any]
+    ctx: Any,
+    key: str,
+    call: Callable[[], Awaitable[Any]],
+    options: dict[str, Any],
+    summary: StepSummary,
 ) -> Any:
     """Returns the stored result of a tool call, or runs the call as a step."""
     values = TypedValues(f"the tool call {key!r}")
 
     async def attempt() -> Any:
         with set_temporarily(framework_call, None):  # The tool's own steps are the application's.
-            return values.dump(await call())
+            result = await call()
+        _note_result(result)
+        return values.dump(result)
 
     # Record the start, or a replay that takes another path would overlook an interrupted effect.
     record_start = ctx.step._with(cleanup=bool(options.get("cleanup")), changes_files=False)  # noqa: SLF001 - internal API
-    await record_start(START + key, _nothing)
+    await described(record_start, RECORD)(START + key, _nothing)
     step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
-    return values.load(await ctx.step.options(**options)(key, attempt))
+    return values.load(await described(ctx.step, summary).options(**options)(key, attempt))
+
+
+def _note_result(result: Any) -> None:
+    if type(result).__name__ != "CallToolResult":
+        note_result(result)
+        return
+    # An MCP server returns its errors. Version 2 of the SDK has renamed the field that says so.
+    is_error = any(getattr(result, field, False) for field in ("isError", "is_error"))
+    texts = [getattr(part, "text", f"<{part.type}>") for part in result.content]
+    note_result("\n".join(texts), is_error=is_error)
 
 
 async def _nothing() -> None:
@@ -268,12 +289,14 @@ def patch_mcp(module: Any) -> None:
             # Older releases of the SDK do not keep the server's name.
             server = getattr(getattr(session, "server_info", None), "name", "")
             key = _next_key(block, name, ToolInputs(arguments or {}, (server,), (session,)))
-            return await _run_mcp_call(ctx, key, call)
+            return await _run_mcp_call(ctx, key, call, tool_summary(name, arguments or {}))
 
     module.ClientSession.call_tool = call_in_step
 
 
-async def _run_mcp_call(ctx: Any, key: str, call: Callable[[], Awaitable[Any]]) -> Any:
+async def _run_mcp_call(
+    ctx: Any, key: str, call: Callable[[], Awaitable[Any]], summary: StepSummary
+) -> Any:
     """Like `_run_tool_step`, but keeps the pydantic model that the SDK's errors have."""
     values = TypedValues(f"the tool call {key!r}")
 
@@ -286,7 +309,7 @@ async def _run_mcp_call(ctx: Any, key: str, call: Callable[[], Awaitable[Any]]) 
             raise
 
     try:
-        return await _run_tool_step(ctx, key, attempt, {"max_attempts": 1})
+        return await _run_tool_step(ctx, key, attempt, {"max_attempts": 1}, summary)
     except Exception as error:
         if ATTACHMENT in vars(error):
             vars(error)["error"] = values.load(vars(error)[ATTACHMENT])

@@ -32,6 +32,7 @@ from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, numbered_key, unsupported
 from coordq.integrations.bridge import as_async
+from coordq.integrations.step_summaries import described
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
@@ -40,6 +41,7 @@ from coordq.work.handlers.replay.sections import PARALLEL
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.journal.model import STEP, Entry, step_name
+from coordq.work.tasks.journal.summary import RECORD, StepSummary
 
 if TYPE_CHECKING:
     from coordq.integrations.langchain.recording import Recording
@@ -95,6 +97,8 @@ class GraphCaller:
     """The start of the keys of a graph's nodes."""
     graph: object = None
     """The graph that this caller stands for, such as a subgraph that is itself a node."""
+    node: str = ""
+    """The name of the innermost node."""
     is_delegated: bool = False
     """Whether this is, or is inside, a tool or a graph that a node's function has called."""
     is_in_tool: bool = False
@@ -121,7 +125,7 @@ class GraphCaller:
 
     def inner(self, **fields: Any) -> GraphCaller:
         """Returns the caller for something that this caller starts."""
-        names = "options", "is_delegated", "is_in_tool", "writes"
+        names = "options", "node", "is_delegated", "is_in_tool", "writes"
         inherited = {name: getattr(self, name) for name in names}
         return GraphCaller(self.run, outer=self, **inherited | fields)
 
@@ -270,14 +274,19 @@ def _note_blocked_loop(caller: GraphCaller) -> None:
 
 
 async def store_record(
-    ctx: Any, key: str, record: object = None, *, with_files: bool = False
+    ctx: Any,
+    key: str,
+    record: object = None,
+    *,
+    with_files: bool = False,
+    summary: StepSummary = RECORD,
 ) -> Any:
     """Stores a value as a step that needs no budget. A replay gets the earlier value instead.
 
     With `with_files`, the step also stores the changes to the task's workspace.
     """
     step = ctx.step._with(max_attempts=1, is_record=True, changes_files=with_files)  # noqa: SLF001 - internal API
-    return await step(key, as_async(lambda: record))
+    return await described(step, summary)(key, as_async(lambda: record))
 
 
 def without_message_ids(value: Any) -> Any:

@@ -26,9 +26,11 @@ from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.bridge import interruptible
 from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
+from coordq.integrations.step_summaries import described, note_answer
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.journal.model import Entry
+from coordq.work.tasks.journal.summary import StepSummary
 
 _MODEL: Final = "model"
 _OUTPUT_SCHEMAS: Final = ("ls_structured_output_format", "response_format", "response_json_schema")
@@ -95,9 +97,11 @@ class ModelCall:
     async def _step(self, key: str) -> Any:
         limits = self.caller.options.limits
         estimate = self._estimate() if limits else 0
+        name = getattr(self.model, "model_name", None) or getattr(self.model, "model", "")
+        step = described(self.ctx.step, StepSummary("model", str(name), self.caller.node))
         with self.caller.run.as_framework_call(is_model=True):
             return await agent_steps.model_step(
-                self.ctx.step, key, self._attempt, limits=limits, estimate=estimate
+                step, key, self._attempt, limits=limits, estimate=estimate
             )
 
     def _estimate(self) -> int:
@@ -119,6 +123,7 @@ class ModelCall:
         is_cut_off = self._finish_reason(answer) in agent_steps.CUT_OFF_REASONS
         tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
         name = answer.response_metadata.get("model_name")
+        note_answer(name, str(answer.text), [call["name"] for call in answer.tool_calls], tokens)
         self.caller.options.spend(answer, model=name, tokens=tokens)
         # LangChain completes half a JSON text, so the arguments of such a call look valid.
         if is_cut_off and (answer.tool_calls or answer.invalid_tool_calls):

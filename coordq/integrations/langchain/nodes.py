@@ -39,6 +39,7 @@ from coordq.work.handlers.replay.errors.stored_exceptions import (
 from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
+from coordq.work.tasks.journal.summary import RECORD, StepSummary
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
 _HAND_OVER: Final = "<hand-over>"
@@ -76,7 +77,8 @@ async def run_node(
     node = NodeRun(outer, ctx, key, f"the node {task.name!r}", state, config, execute)
     declared = getattr(outer.graph, "nodes", {}).get(task.name)
     node.stores_errors = bool(declared and declared.error_handler_node)
-    *writes, result = await node.run(graph=runnable, writes=task.writes)
+    node.summary = RECORD if task.name == START else StepSummary("node", task.name)
+    *writes, result = await node.run(graph=runnable, writes=task.writes, node=task.name)
     task.writes.clear()
     task.writes.extend(pair for write in writes for pair in write.items())
     if not node.is_stored:
@@ -169,6 +171,7 @@ class NodeRun:
     """Runs the code with a config, and returns the values to store."""
     stores_errors: bool = False
     """Whether the graph handles the node's error and continues, so a replay has to get it too."""
+    summary: StepSummary = RECORD
     is_stored: bool = False
     obstacle: str = ""
     """Why the values must not be stored, if there is a reason."""
@@ -318,7 +321,8 @@ class NodeRun:
             record |= {name: found for name, found in patches.items() if found}
             for observer in observers:
                 observer.on_value_stored(self.state)
-            await store_record(self.ctx, END, record, with_files=True)
+            summary = replace(self.summary, is_error=True) if "error" in facts else self.summary
+            await store_record(self.ctx, END, record, with_files=True, summary=summary)
         except (CoordqError, RecursionError) as error:
             if getattr(error, "code", "result-not-json") not in _CANNOT_BE_STORED:
                 raise

@@ -35,8 +35,10 @@ from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.integrations.run_names import start_run
+from coordq.integrations.step_summaries import described
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
+from coordq.work.tasks.journal.summary import RECORD, StepSummary
 
 _log: Final = logging.getLogger("coordq.worker")
 _RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
@@ -192,11 +194,12 @@ class _Runner:
         saved = SavedThread(self.agent, config, self.is_blocking)
         in_memory = SavedThread(graph, config, self.is_blocking)
         read_key = short_key(f"{caller.prefix}read thread")
-        base = await ctx.step(read_key, saved.read)
+        step = described(ctx.step, RECORD)
+        base = await step(read_key, saved.read)
         await in_memory.write(base)
         output = await self._run(caller, ctx, graph, durability="exit")
         write_key = short_key(f"{caller.prefix}write thread")
-        await ctx.step(write_key, saved.copy_from, in_memory, base["id"], read_key)
+        await step(write_key, saved.copy_from, in_memory, base["id"], read_key)
         return output
 
     async def _run(self, caller: GraphCaller, ctx: Any, agent: Any, **options: Any) -> Any:
@@ -212,7 +215,9 @@ class _Runner:
         else:
             config = ensure_config(self.config)
             key, place = caller.numbered("chain"), f"the chain {agent.get_name()!r}"
-            (output,) = await NodeRun(caller, ctx, key, place, self.state, config, execute).run()
+            node = NodeRun(caller, ctx, key, place, self.state, config, execute)
+            node.summary = StepSummary("node", agent.get_name())
+            (output,) = await node.run()
         if caller.run.fatal_error is not None:
             raise caller.run.fatal_error
         return output

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import ensure_config
 from langchain_core.tools import BaseTool
 from langgraph.errors import GraphInterrupt, ParentCommand
@@ -24,6 +25,7 @@ from coordq.integrations.langchain.interrupts import InterruptCall, InterruptInT
 from coordq.integrations.langchain.nodes import NodeRun, roots_of, runtime_of
 from coordq.integrations.langchain.private_names import with_answers
 from coordq.integrations.langchain.recording import Recording, finish_emitting
+from coordq.integrations.step_summaries import described, note_result, tool_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.sections import Section
@@ -41,6 +43,7 @@ async def run_in_tool_node(
     label = f"{name}[{request.tool_call['id']}]"
     call = _ToolCall(outer, ctx, name, outer.numbered(label), request.state, config, execute)
     call.is_in_tool_node = True
+    call.args = request.tool_call["args"]
     # Middleware may retry a failed call, which is then a new step.
     call.failed_key = outer.failed_tools.get(label)
     try:
@@ -66,7 +69,10 @@ async def run_directly(
             raise
 
     async with outer.new_key(ctx, tool.name, tool_input) as key:
-        return await _ToolCall(outer, ctx, tool.name, key, {}, config, execute_once).run(tool)
+        call = _ToolCall(outer, ctx, tool.name, key, {}, config, execute_once)
+        is_tool_call = isinstance(tool_input, dict) and tool_input.get("type") == "tool_call"
+        call.args = tool_input["args"] if is_tool_call else tool_input
+        return await call.run(tool)
 
 
 @dataclass(eq=False, repr=False)  # No repr, because the state and the config may hold secrets.
@@ -85,6 +91,7 @@ class _ToolCall:
     state: Any
     config: Any
     execute: Execute
+    args: object = None
     is_in_tool_node: bool = False
     failed_key: str | None = None
 
@@ -116,6 +123,7 @@ class _ToolCall:
         node = NodeRun(
             self.outer, self.ctx, self.key, self._place, self.state, self.config, execute
         )
+        node.summary = tool_summary(self.name, self.args, self.outer.node)
         (result,) = await node.run(is_delegated=True, pending_tool=self._pending_tool)
         return result
 
@@ -138,8 +146,9 @@ class _ToolCall:
         context = self._runtime.context
         changes = ToolChanges(context, self._place, _NO_STEP, self._roots(), self._group)
         attempt = partial(self._attempt, is_first=key == self.key)
+        step = described(self.ctx.step, tool_summary(self.name, self.args, self.outer.node))
         with self.outer.run.as_framework_call():
-            run_step = partial(self.ctx.step, key, changes.record, attempt)
+            run_step = partial(step, key, changes.record, attempt)
             return await changes.restore(self.outer.step(key, run_step))
 
     async def _restore(self, stored: Any) -> Any:
@@ -178,6 +187,13 @@ class _ToolCall:
         if self.outer.run.fatal_error is not None:
             raise mark_final(self.outer.run.fatal_error)
         self._result = [result]
+        match result:
+            case (ToolMessage() as message) | Command(
+                update={"messages": [*_, ToolMessage() as message]}
+            ):
+                note_result(str(message.text), is_error=message.status == "error")
+            case _:
+                note_result(result)
         return self._record(caller, result)
 
     def _record(self, caller: GraphCaller, result: Any) -> Any:

@@ -21,7 +21,9 @@ from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.bridge import LoopContext
 from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
+from coordq.integrations.step_summaries import described, note_answer
 from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.tasks.journal.summary import StepSummary
 
 _ORIGINAL: Final = "_coordq_original"
 _FROM_DEFAULT_PROVIDER: Final = "_coordq_from_default_provider"
@@ -158,7 +160,8 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
     key = run.last_model_key = run.key("model")
-    stored = await agent_steps.model_step(run.ctx.step, key, call, limits=limits, estimate=estimate)
+    step = described(run.ctx.step, StepSummary("model", str(getattr(model, "model", ""))))
+    stored = await agent_steps.model_step(step, key, call, limits=limits, estimate=estimate)
     response = _load(stored)
     run.open_calls = [item.call_id for item in response.output if item.type == "function_call"]
     return response
@@ -263,6 +266,9 @@ def _load(stored: dict[str, Any]) -> agents.ModelResponse:
 
 def _spend(run: SdkRun, model: agents.Model, response: agents.ModelResponse) -> None:
     tokens = response.usage.total_tokens
+    text = "".join(agents.ItemHelpers.extract_text(item) or "" for item in response.output)
+    tools = [item.name for item in response.output if item.type == "function_call"]
+    note_answer(None, text, tools, tokens)
     run.options.spend(response, model=getattr(model, "model", None), tokens=tokens)
 
 

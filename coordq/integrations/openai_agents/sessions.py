@@ -9,6 +9,8 @@ import agents
 
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.run import current_run
+from coordq.integrations.step_summaries import described
+from coordq.work.tasks.journal.summary import RECORD
 
 _METHODS: Final = ("get_items", "add_items", "pop_item", "clear_session")
 
@@ -42,6 +44,8 @@ def _as_step(session: agents.Session, name: str) -> Any:
         if run and str(getattr(session, "db_path", "")) == ":memory:":
             advice = "It would be empty after a replay. Use a database that all workers can reach"
             raise unsupported("A session in memory", advice, has_alternative=True)
-        return await (run.ctx.step(run.key(f"session.{name}"), call) if run else call())
+        if run is None:
+            return await call()
+        return await described(run.ctx.step, RECORD)(run.key(f"session.{name}"), call)
 
     return durable

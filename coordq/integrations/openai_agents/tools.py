@@ -20,6 +20,7 @@ from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.private_names import handoff_target, input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
+from coordq.integrations.step_summaries import described, note_result, tool_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
 from coordq.work.handlers.replay.steps.step_results import codec_of
@@ -110,6 +111,7 @@ async def _invoke_handoff(
         except agents.ModelBehaviorError as error:
             # The model sent invalid arguments. Return the error instead of raising it, because a
             # retry of this step would get the same arguments.
+            note_result(error.message, is_error=True)
             return {"bad_arguments": error.message}
         if chosen is not target:
             raise unsupported("A handoff() that chooses another agent", workaround.capitalize())
@@ -118,6 +120,7 @@ async def _invoke_handoff(
     # If the handoff reports its errors to the model, turn off the step's retries (`retry_on=()`).
     # The model then decides whether to try again.
     step = run.ctx.step.options(retry_on=()) if handoff.failure_error_function else run.ctx.step
+    step = described(step, tool_summary(handoff.tool_name, arguments or {}))
     changes = ToolChanges(call.context, f"the handoff {handoff.tool_name!r}", workaround)
     stored = await changes.restore(step(run.key(handoff.tool_name), changes.record, attempt))
     if "bad_arguments" in stored:
@@ -196,6 +199,7 @@ async def _invoke(
             # (`retry_on=()`). The model then decides whether to try again.
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
+            step = described(step, tool_summary(tool.name, arguments))
             changes = ToolChanges(call.context, f"the tool {tool.name!r}", "add @without_step")
             attempt = partial(_call_in_step, run, tool, call, arguments)
             stored = await changes.restore(step(run.key(label), changes.record, attempt))
@@ -239,6 +243,7 @@ async def _call_in_step(
         if call.run_config and call.run_config.trace_include_sensitive_data:
             span.span_data.input = arguments
             span.span_data.output = result
+    note_result(result)
     return _dump(tool, result, is_read_by_code=_may_be_final_output(tool, call.agent))
 
 

@@ -40,6 +40,7 @@ from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
 from coordq.integrations.run_names import start_run
+from coordq.integrations.step_summaries import described, note_answer, tool_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, find_task_context
@@ -47,6 +48,7 @@ from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mar
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import RateLimited, Suspended
+from coordq.work.tasks.journal.summary import RECORD, StepSummary
 
 _tool_call: Final = ContextVar("coordq_tool_call", default="")
 """The prefix for the step keys of an agent that is called from inside a tool.
@@ -231,6 +233,7 @@ class CoordqDurability(CapabilityBase):
         changes = ToolChanges(ctx.deps, place, "move that work into a tool with durable=False")
         process = partial(function.call, partial(handler, output))
         operation = _Operation(partial(changes.record, process))
+        operation.summary = tool_summary(function.name, output)
         key = _key(self.name, ctx, label)
         stored = await changes.restore(_current_steps().run(task, key, operation))
         return function.load(stored)
@@ -306,6 +309,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             if isinstance(response, ai.ModelResponse) and find_task_context():
                 _check_stream_has_ended(response, emits=self._options.emit)
                 tokens = response.usage.total_tokens
+                tools = [call.tool_name for call in response.tool_calls]
+                note_answer(response.model_name, response.text or "", tools, tokens)
                 self._options.spend(response, model=response.model_name, tokens=tokens)
                 # Pydantic AI would run the tool if the arguments are empty, or valid so far.
                 if response.finish_reason in agent_steps.CUT_OFF_REASONS and response.tool_calls:
@@ -360,8 +365,10 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             changes = ToolChanges(run.deps, f"the tool {label!r}", workaround)
             steps = _current_steps()
             operation = _Operation(partial(steps.start_tool, run, partial(changes.record, body)))
+            operation.summary = tool_summary(label, params.tool_args)
             return await changes.restore(steps.run(ctx, key, operation))
         operation = _Operation(body, model_run=run if is_model_request else None)
+        operation.summary = _summary_of(label, run)
         if is_model_request and self._options.limits:
             operation.limits = self._options.limits
             operation.estimate = _estimate(params)
@@ -427,11 +434,12 @@ class _AgentSteps:
         if operation.model_run and number % self.models:
             operation.fallbacks = retries.fallbacks_of(operation.model_run)
         step_key = agent_steps.numbered_key(key, number)
+        step = described(ctx.step, operation.summary)
         try:
             if not operation.model_run:
-                return await ctx.step(step_key, _Operation.run, operation)
+                return await step(step_key, _Operation.run, operation)
             return await agent_steps.model_step(
-                ctx.step,
+                step,
                 step_key,
                 _Operation.run,
                 operation,
@@ -469,6 +477,7 @@ class _Operation:
         """Pydantic AI's RunContext if the operation is a model request, and otherwise None."""
         self.limits: Sequence[str] = ()
         self.estimate = 0
+        self.summary: StepSummary | None = None
         self.fallbacks: list[Any] = []
         """The Pydantic AI capabilities that can try another model if this request fails."""
         self.ran = False
@@ -487,6 +496,13 @@ class _Operation:
             elif seconds := retries.rate_limit_s(error):
                 raise RateLimited(seconds) from error
             raise
+
+
+def _summary_of(label: str, run: ai.RunContext[Any]) -> StepSummary | None:
+    if label == "model":
+        return StepSummary("model", run.model.model_name)
+    # The operations of other capabilities are the application's own steps.
+    return None if label.startswith("capability__") else RECORD
 
 
 def _estimate(request: Any) -> int:

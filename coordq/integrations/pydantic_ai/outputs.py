@@ -18,6 +18,7 @@ from pydantic_ai.output import OutputContext
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
 from coordq.integrations.pydantic_ai.private_names import find_outputs
+from coordq.integrations.step_summaries import note_result
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.tasks.values import type_codec
@@ -40,10 +41,12 @@ class OutputFunction:
         try:
             value = await process()
         except (ModelRetry, ToolRetryError) as retry:
+            note_result(str(retry), is_error=True)
             return {"retry": str(retry)}
         except ValidationError as error:
             mark_final(error)  # Pydantic AI shows the error to the model, so do not retry.
             raise
+        note_result(value)
         return self._dump(value)
 
     def load(self, stored: Any) -> Any:

@@ -15,6 +15,7 @@ from pydantic_ai.workspaces import Workspace, WorkspaceUnavailableError, Wrapper
 
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.pydantic_ai.tool_events import emit_returned_events
+from coordq.integrations.step_summaries import note_result
 from coordq.work.handlers.current import find_task_context
 
 
@@ -28,6 +29,11 @@ async def call_tool(
     usage_before = copy.deepcopy(run.usage)
     run.usage = copy.deepcopy(run.usage)  # Parallel tools must count their usage separately.
     result = await handler(replace(params, ctx=run))
+    # Pydantic AI returns the errors that are meant for the model, such as ModelRetry.
+    if error := getattr(result, "message", None) or getattr(result, "errors", None):
+        note_result(error, is_error=True)
+    elif hasattr(result, "result"):
+        note_result(getattr(result.result, "return_value", result.result))
     if emits_events:
         # Emit the AG-UI events that the tool returned now, inside the tool's step. If the next
         # model call emitted them, each retry of that call would send them again, and the client

@@ -46,6 +46,7 @@ class Slice(Generic[T]):
     start: int
     total: int
     parameter: str
+    size: int = PAGE_SIZE
     has_more: bool = False
     """Whether reading stopped at a limit, so that the list may have more than `total` rows."""
 
@@ -104,11 +105,11 @@ class Visit:
         name = check_choice("view", self.params["view"] or next(iter(views)), views)
         return {"view": name, "found": self.attempt(views[name], self)}
 
-    def slice(self, rows: Sequence[T], parameter: str = "start") -> Slice[T]:
+    def slice(self, rows: Sequence[T], parameter: str = "start", size: int = PAGE_SIZE) -> Slice[T]:
         """Returns one page of `rows`, starting at the offset in the given query parameter."""
-        last_page_start = max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE
+        last_page_start = max(0, len(rows) - 1) // size * size
         start = min(self._start(parameter), last_page_start)
-        return Slice(rows[start : start + PAGE_SIZE], start, len(rows), parameter)
+        return Slice(rows[start : start + size], start, len(rows), parameter, size)
 
     def slice_of(self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:
         """Returns the current page of the rows that the client method `read` lists.

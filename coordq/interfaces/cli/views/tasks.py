@@ -29,6 +29,7 @@ from coordq.interfaces.text_format import (
     value_text,
 )
 from coordq.work.tasks.history.model import failure_as_error
+from coordq.work.tasks.journal.summary import StepSummary, start_of
 from coordq.work.tasks.model import format_attempt, format_failed_step, format_state
 from coordq.work.tasks.progress import read_progress
 
@@ -38,11 +39,12 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
-    from coordq.work.tasks.journal.model import StepRecord
+    from coordq.work.tasks.journal.timeline import ListedStep
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.options.spec import TaskSpec
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue
     from coordq.work.tasks.queues.worker_info import WorkerView
+_SUMMARY_TEXT_MAX: Final = 200
 
 
 def state_cell(state: str) -> Cell:
@@ -233,23 +235,42 @@ def budget_line(budget: Budget, task_id: str) -> str:
     return f"{budget.spent:,.15g} of {budget.cap:,.15g} units spent{owner}"
 
 
-def step_line(step: StepRecord) -> str:
+def step_line(row: ListedStep) -> str:
     """Formats a step, as in `search #2  1.5s  attempt 1  cost 300`."""
-    number = f" #{step.occurrence}" if step.occurrence > 1 else ""
+    step = row.step
+    node = f"  in {one_line(step.summary.node)}" if step.summary and step.summary.node else ""
+    tokens = (
+        f"  {pluralize(step.summary.tokens, 'token')}"
+        if step.summary and step.summary.tokens
+        else ""
+    )
     took = format_duration(round(step.duration_ms))
     cost = f"  cost {step.cost:,.15g}" if step.cost else ""
     attempt = f"  attempt {step.attempt}" if step.attempt else ""
-    status = "" if step.status == "succeeded" else f"  {one_line(step.status)}"
+    status = "" if row.status == "succeeded" else f"  {one_line(row.status)}"
     files = f"  {pluralize(step.changed_files, 'file')} changed" if step.changed_files else ""
-    return f"{one_line(step.key)}{number}  {took}{attempt}{cost}{files}{status}"
+    return f"{one_line(row.label)}{node}  {took}{attempt}{tokens}{cost}{files}{status}"
 
 
-def step_lines(step: StepRecord) -> Iterator[str]:
+def _summary_lines(summary: StepSummary) -> list[str]:
+    outcome = "error" if summary.is_error else "result" if summary.kind == "tool" else "says"
+    texts = {
+        "args": summary.args,
+        outcome: start_of(summary.text, _SUMMARY_TEXT_MAX),
+        "calls": ", ".join(summary.tools),
+    }
+    return [f"  {title}: {one_line(text)}" for title, text in texts.items() if text]
+
+
+def step_lines(row: ListedStep) -> Iterator[str]:
     """Yields the display lines for a step and its errors.
 
     Tracebacks are shown only if the step has not succeeded. Identical tracebacks are shown once.
     """
-    yield step_line(step)
+    step = row.step
+    yield step_line(row)
+    if step.summary:
+        yield from _summary_lines(step.summary)
     tracebacks = set()
     for error in step.errors:
         attempt = f"attempt {error['attempt']}: " if error["attempt"] else ""

@@ -34,16 +34,18 @@ from coordq.interfaces.task_history import (
 )
 from coordq.interfaces.text_format import json_text
 from coordq.interfaces.text_search import describe_search, text_filter
+from coordq.work.tasks.journal.timeline import ListedStep, list_steps
 from coordq.work.tasks.model import HELD, RETRYING, TaskState
 from coordq.work.tasks.options.builtin_names import PLAN, VERDICT
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.model import Verdict
-    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
 OUTPUT_S: Final = 0.3
 """How long one request waits for a task's streamed output."""
+TIMELINE_ROWS: Final = 200
+"""The rows on a page of the timeline. That is enough for 30 turns with parallel tools."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class _Span:
     start_ms: float = 0
     duration_ms: float = 0
     cost: float = 0
-    step: StepRecord | None = None
+    listed: ListedStep | None = None
     task: Task | None = None
     task_id: str = ""
     """The spawned task's ID, which is set even if the task has expired."""
@@ -159,13 +161,13 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
     tasks = visit.client.tasks
     rows = [
         _Span(
-            key=step.key + (f" #{step.occurrence}" if step.occurrence > 1 else ""),
-            start_ms=(step.ended_ms or task.created_ms) - step.duration_ms,
-            duration_ms=step.duration_ms,
-            cost=step.cost,
-            step=step,
+            key=row.label,
+            start_ms=(row.step.ended_ms or task.created_ms) - row.step.duration_ms,
+            duration_ms=row.step.duration_ms,
+            cost=row.step.cost,
+            listed=row,
         )
-        for step in mask.steps(stored_steps(visit.client, task))
+        for row in list_steps(mask.steps(stored_steps(visit.client, task)))
     ]
     child_ids = with_plan_items(visit.client, tasks.children(task.id))
     children = visit.slice(list(child_ids.items()), "children")
@@ -174,7 +176,7 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
     rows.sort(key=lambda row: row.start_ms or inf)
     first_ms = rows[0].start_ms if rows else 0
     return {
-        "timeline": visit.slice(rows, "steps"),
+        "timeline": visit.slice(rows, "steps", TIMELINE_ROWS),
         "children": children,
         "first_ms": first_ms,
         "length_ms": max([1, *(row.start_ms + row.duration_ms - first_ms for row in rows)]),

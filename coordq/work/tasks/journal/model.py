@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 from pydantic_core import from_json, to_json
 
 from coordq.base.json_fields import JSONFields
+from coordq.work.tasks.journal.summary import StepSummary
 
 ENTRIES_MAX: Final = 100_000
 """The maximum number of journal entries. A task that reaches it may start no more calls.
@@ -118,6 +119,8 @@ class Entry:
     """Files that the step has written outside a workspace, relative to the worker's folder."""
     removed_files: Sequence[str] = ()
     """Paths from the `written_files` of earlier entries that the task has since removed."""
+    summary: dict[str, Any] | None = None
+    """For a step of an agent, what `dump_summary` has returned."""
     body: bytes = b"null"
     """The entry's data, such as a result or an error, as one line of JSON."""
     number: int = 0
@@ -292,3 +295,5 @@ class StepRecord(JSONFields):
     """The `attempt`, `type`, `message` and `traceback` of each failed attempt, oldest first."""
     changed_files: int = 0
     """How many written or deleted files of the task's workspace were stored with the step."""
+    summary: StepSummary | None = None
+    """What a step of an agent has done. Other steps, and those stored by 0.4.0, have None."""

@@ -37,6 +37,7 @@ from coordq.work.tasks.journal.model import (
     Entry,
     StepRecord,
 )
+from coordq.work.tasks.journal.summary import load_summary
 
 REWIND_MARK: Final = ":rewind-"
 
@@ -455,4 +456,5 @@ class ParsedJournal:
             status=last.status,
             errors=tuple(errors),
             changed_files=int(last.changes["files"]) if last.changes else 0,
+            summary=load_summary(last.summary, last.body) if last.summary else None,
         )

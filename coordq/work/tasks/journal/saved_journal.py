@@ -120,7 +120,7 @@ class SavedJournal:
 
         def mask_entry(entry: Entry) -> Entry:
             names = "id", "parent", "after", "replaces", "written_files", "removed_files"
-            texts = {name: getattr(entry, name) for name in names}
+            texts = {name: getattr(entry, name) for name in (*names, "summary")}
             if entry.changes and secrets:
                 data = mask_changes(entry.changes["data"], secrets)
                 steps = mask_texts(entry.changes["steps"], secrets)

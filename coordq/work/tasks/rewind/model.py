@@ -22,6 +22,7 @@ from coordq.work.tasks.journal.model import (
     step_name,
 )
 from coordq.work.tasks.journal.parsed import ParsedJournal
+from coordq.work.tasks.journal.timeline import list_steps
 from coordq.work.tasks.model import Task, TaskState
 
 NAMED_MAX: Final = 20
@@ -110,6 +111,9 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
             choices = join_names([step.id for step in matches], NAMED_MAX)
             message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
             raise InvalidOption(message, option="from_step")
+    for row in list_steps([journal.step_record(step) for step in steps]):
+        if row.label == name:
+            return find_step(task_id, journal, row.retry_from)
     names = [step_name(step.id) for step in steps]
     hint = did_you_mean(name, names) or "."
     known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"

@@ -230,8 +230,10 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
 def _print_journal(
     steps: list[StepRecord], answers: list[str], resumes: list[ResumeRecord]
 ) -> None:
-    if steps:
-        print_block("steps", "\n".join(line for step in steps for line in step_lines(step)))
+    from coordq.work.tasks.journal.timeline import list_steps
+
+    if rows := list_steps(steps):
+        print_block("steps", "\n".join(line for row in rows for line in step_lines(row)))
     if answers:
         print_block("answers", "\n".join(map(printable, answers)))
     for resume in resumes:

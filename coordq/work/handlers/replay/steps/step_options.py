@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from coordq.work.tasks.control_exceptions import Reject, Retry
+from coordq.work.tasks.journal.summary import StepSummary
 from coordq.work.tasks.options.backoff import Backoff
 
 
@@ -26,6 +27,8 @@ class StepOptions(NamedTuple):
     """Whether the step only stores a record of a section. A used-up budget does not stop it."""
     changes_files: bool = True
     """False for a step that writes no files, such as a model call. It does not scan a workspace."""
+    step_summary: StepSummary | None = None
+    """What is known about a step of an agent before it runs."""
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds to wait before retrying, or None if the step must not be retried."""

@@ -54,6 +54,7 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
 )
 from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
+from coordq.work.tasks.journal.summary import dump_summary
 from coordq.work.tasks.stored_error import error_body, own_frames, short_error, stored_message
 
 if TYPE_CHECKING:
@@ -103,6 +104,7 @@ class StepCall(DurableCall):
         self.key = key
         self.function = function
         self.options = options
+        self.summary = options.step_summary
         self.workspace = parent.workspace if parent else run.workspace_of_caller
         self.parent = parent
         """The enclosing step, or None for a top-level step."""
@@ -139,6 +141,7 @@ class StepCall(DurableCall):
         step.attempt = 0
         step.limited = None
         step.error = None
+        step.summary = step.options.step_summary
         step.has_unvalidated_result = False
         step.cost = 0.0
         step.tokens = 0.0
@@ -158,6 +161,7 @@ class StepCall(DurableCall):
             self.inner_scope.release_data()
         self.function = partial(_has_ended)
         self.error = None
+        self.summary = None
         self.task = None
 
     def waits_in_worker(self, seconds: float) -> bool:
@@ -226,6 +230,8 @@ class StepCall(DurableCall):
         """Returns a journal entry for the outcome of the current attempt."""
         entry = super().entry(status, body)
         entry.ended_ms = clock.redis_now_ms()
+        if self.summary:
+            entry.summary = dump_summary(self.summary, b"" if body.startswith(MARK) else body)
         if self.attempt:
             entry.attempt = self.attempt
             entry.duration_ms = round((clock.monotonic() - self.began_at) * 1000, 3)

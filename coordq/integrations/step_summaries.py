@@ -1,0 +1,82 @@
+"""Describes the steps of agents for the timeline. See `StepSummary`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import is_dataclass, replace
+from typing import Any, Final
+
+from pydantic import BaseModel
+
+from coordq.base.json_fields import read_json
+from coordq.base.masking import mask_fields, mask_keywords
+from coordq.integrations.agent_events import mask_secrets
+from coordq.work.handlers.current import current_context
+from coordq.work.handlers.replay.steps.step_caller import StepCaller
+from coordq.work.tasks.journal.summary import StepSummary, start_of
+
+_VALUE_MAX: Final = 100
+_ARGS_MAX: Final = 400
+
+
+def described(step: StepCaller[Any], summary: StepSummary | None) -> StepCaller[Any]:
+    """Returns a `step` that stores the summary with each attempt, whether it succeeds or not."""
+    return step._with(step_summary=summary)  # noqa: SLF001 - internal API
+
+
+def tool_summary(name: str, args: object, node: str = "") -> StepSummary:
+    """Describes a call of a tool. `args` may be JSON text."""
+    data = _as_data(args)
+    with suppress(ValueError):
+        data = read_json(data)
+    data = mask_fields(data)
+    named = data.items() if isinstance(data, dict) else [("input", data)]
+    # Shorten each value separately, so that a long one does not hide the others.
+    pairs = [f"{key}={start_of(_masked(repr(value)), _VALUE_MAX)}" for key, value in named]
+    return StepSummary("tool", name, node, args=start_of(_masked(", ".join(pairs)), _ARGS_MAX))
+
+
+def note_answer(model: str | None, text: str, tools: Iterable[str], tokens: int) -> None:
+    """Adds a model's answer to the summary of the running step."""
+    step = current_context()._step  # noqa: SLF001 - internal API
+    if step and step.summary:
+        asked = replace(step.summary, kind="model", name=model or step.summary.name)
+        step.summary = replace(asked, text=_as_text(text), tools=tuple(tools), tokens=tokens)
+
+
+def note_result(result: object, *, is_error: bool = False) -> None:
+    """Adds a tool's result to the summary of the running step."""
+    step = current_context()._step  # noqa: SLF001 - internal API
+    if step and step.summary:
+        step.summary = replace(step.summary, text=_as_text(result), is_error=is_error)
+
+
+def _as_text(value: object) -> str:
+    data = _as_data(value)
+    # Frameworks often turn a result into JSON text, whose secret fields need masking too.
+    with suppress(ValueError):
+        if (masked := mask_fields(parsed := read_json(data))) != parsed:
+            data = masked
+    if not isinstance(data, str):
+        data = json.dumps(mask_fields(data), ensure_ascii=False, separators=(",", ":"))
+    return _masked(data)
+
+
+def _as_data(value: object) -> Any:
+    # Unlike pydantic, the json module does not consume the generators and files that it finds.
+    with suppress(Exception):  # A summary must not fail its step.
+        return read_json(json.dumps(value, default=_fields_or_text, skipkeys=True))
+    return f"<{type(value).__name__}>"
+
+
+def _fields_or_text(value: object) -> object:
+    if isinstance(value, bytes):
+        return f"<{len(value):,} bytes>"
+    return vars(value) if isinstance(value, BaseModel) or is_dataclass(value) else str(value)
+
+
+def _masked(text: str) -> str:
+    masked: str = mask_secrets(current_context(), text)
+    return mask_keywords(masked).encode(errors="replace").decode()
