@@ -119,7 +119,7 @@ class Entry:
     """Files that the step has written outside a workspace, relative to the worker's folder."""
     removed_files: Sequence[str] = ()
     """Paths from the `written_files` of earlier entries that the task has since removed."""
-    summary: dict[str, Any] | None = None
+    summary: list[Any] | None = None
     """For a step of an agent, what `dump_summary` has returned."""
     body: bytes = b"null"
     """The entry's data, such as a result or an error, as one line of JSON."""

@@ -10,8 +10,8 @@ from pydantic_core import to_json
 from coordq.base.json_fields import JSONFields, read_json
 
 TEXT_MAX: Final = 2000
-COPIED_MAX: Final = 120
-"""How much of a text is stored if the step's result does not contain it, as after compression."""
+_COPIED_MIN: Final = 100
+"""How much of a text is copied if a small result does not contain it, as after compression."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,26 +44,37 @@ def start_of(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[:length]}…"
 
 
-def dump_summary(summary: StepSummary, body: bytes) -> dict[str, Any]:
-    """Returns a summary for the header of the entry that has this body."""
-    stored = {name: value for name, value in summary.to_json().items() if value}
-    if text := summary.text:
-        stored["text"] = start_of(text, COPIED_MAX)
-        # Most results contain the text, as a string or as JSON. Its position saves a second copy.
-        is_json = text.startswith(("{", "[")) and text.encode() in body
-        piece = text.encode() if is_json else to_json(text)
+def dump_summary(summary: StepSummary, body: bytes) -> list[Any]:
+    """Returns a summary for the header of the entry that has this body.
+
+    The values are stored without their names, which would add a tenth to an agent's journal. So a
+    new field has to come last.
+    """
+    values = list((summary.to_json() | {"text": _stored_text(summary.text, body)}).values())
+    while not values[-1]:
+        values.pop()
+    return values
+
+
+def _stored_text(text: str, body: bytes) -> str | list[int]:
+    """Returns where the body has the text, or else a copy of the text's start."""
+    as_string = to_json(text)
+    inside_json_text = to_json(as_string.decode())[1:-1]
+    as_json = [text.encode()] if text.startswith(("{", "[")) else []
+    for piece in [as_string, inside_json_text, *as_json] if text else ():
         if (start := body.find(piece)) >= 0:
-            stored["text"] = [start, start + len(piece)]
-    return stored
+            return [start, start + len(piece)]
+    return start_of(text, min(max(_COPIED_MIN, len(body) // 10), TEXT_MAX))
 
 
-def load_summary(stored: dict[str, Any], body: bytes) -> StepSummary:
+def load_summary(stored: list[Any], body: bytes) -> StepSummary:
     """Reads what `dump_summary` has returned. Raises one of READ_ERRORS."""
-    fields = {name: stored[name] for name in StepSummary.__dataclass_fields__ if name in stored}
-    match stored.get("text"):
+    fields = dict(zip(StepSummary.__dataclass_fields__, stored, strict=False))
+    match fields.get("text"):
         case [start, end]:
-            piece = body[start:end].decode()
-            text = read_json(piece) if piece.startswith('"') else piece
-            fields["text"] = start_of(text, TEXT_MAX)
-    fields["tools"] = tuple(stored.get("tools", ()))
+            text = body[start:end].decode()
+            if text.startswith("\\"):
+                text = read_json(f'"{text}"')
+            fields["text"] = start_of(read_json(text) if text.startswith('"') else text, TEXT_MAX)
+    fields["tools"] = tuple(fields.get("tools", ()))
     return StepSummary(**fields)

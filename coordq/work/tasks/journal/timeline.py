@@ -17,6 +17,7 @@ class ListedStep(NamedTuple):
 
     label: str
     """Such as `draft`, `model gpt-5 #3` or `tool refund`. `coordq retry --from` accepts it."""
+    step_id: str
     step: StepRecord
     status: str
     """The step's status, or `failed` if a tool has returned its error to the model."""
@@ -45,5 +46,6 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
             outer, separator, own_id = step_id.rpartition("/")
             if summary.kind == "tool" and (start_id := outer + separator + START + own_id) in ids:
                 first_id = start_id
-        rows.append(ListedStep(f"{name} #{number}" if number > 1 else name, step, status, first_id))
+        label = f"{name} #{number}" if number > 1 else name
+        rows.append(ListedStep(label, step_id, step, status, first_id))
     return rows

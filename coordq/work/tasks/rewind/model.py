@@ -22,7 +22,7 @@ from coordq.work.tasks.journal.model import (
     step_name,
 )
 from coordq.work.tasks.journal.parsed import ParsedJournal
-from coordq.work.tasks.journal.timeline import list_steps
+from coordq.work.tasks.journal.timeline import ListedStep, list_steps
 from coordq.work.tasks.model import Task, TaskState
 
 NAMED_MAX: Final = 20
@@ -111,13 +111,18 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
             choices = join_names([step.id for step in matches], NAMED_MAX)
             message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
             raise InvalidOption(message, option="from_step")
-    for row in list_steps([journal.step_record(step) for step in steps]):
+    for row in list_agent_steps(journal):
         if row.label == name:
             return find_step(task_id, journal, row.retry_from)
     names = [step_name(step.id) for step in steps]
     hint = did_you_mean(name, names) or "."
     known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
     raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")
+
+
+def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
+    """Returns the steps that lists name by their summaries instead of their keys."""
+    return list_steps([journal.step_record(one) for one in journal.last_attempts() if one.summary])
 
 
 def _without_occurrences(step_id: str) -> str:

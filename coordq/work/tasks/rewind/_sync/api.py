@@ -40,6 +40,7 @@ from coordq.work.tasks.rewind.model import (
     awaited_tasks,
     cannot_rewind,
     find_step,
+    list_agent_steps,
     name_wait,
     rewind_advice,
 )
@@ -85,6 +86,10 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     versions = {} if task.held else check_unused(client, details)
     open_waits = get_open_waits(engine, task_id)
     with reading_journal(task_id):
+        rows = list_agent_steps(journal)
+        names = {one.id: step_name(one.id) for one in journal.last_attempts() if not one.summary}
+        names |= {row.step_id: row.label for row in rows}
+        targets = {row.retry_from: row.label for row in rows}
         dropped = journal.rewind(step.id, step.number)
         child_ids = spawned_ids(dropped) - spawned_ids(journal.outcomes.values())
         withdrawn_waits = tuple(name_wait(wait, is_held=task.held) for wait in open_waits)
@@ -92,9 +97,11 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     preview = RewindPreview(
         id=task_id,
         version=task.version,
-        from_step=step_name(step.id),
-        steps=tuple(step_name(entry.id) for entry in dropped if entry.kind == STEP),
-        kept_steps=tuple(step_name(entry.id) for entry in journal.last_attempts()),
+        from_step=targets.get(step.id, step_name(step.id)),
+        steps=tuple(
+            names[entry.id] for entry in dropped if entry.kind == STEP and entry.id in names
+        ),
+        kept_steps=tuple(names[entry.id] for entry in journal.last_attempts() if entry.id in names),
         waits=tuple(name_wait(entry, is_held=task.held) for entry in dropped if entry.kind == WAIT),
         children=tuple(entry.id for entry in dropped if entry.kind == SPAWN),
         cancels=tuple(child.id for child in children if not child.state.ended),
