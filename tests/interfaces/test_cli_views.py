@@ -21,6 +21,7 @@ from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
 from coordq.interfaces.cli.views.progress import task_bars
 from coordq.interfaces.cli.views.table import Cell, Column, fitting_columns
 from coordq.work.tasks.journal.model import StepRecord
+from coordq.work.tasks.journal.timeline import list_steps
 from coordq.work.tasks.model import TaskState
 from tests.interfaces.view_helpers import BY_LEADER, STATUS, SUPERVISORS, texts, with_groups
 
@@ -132,7 +133,7 @@ def test_a_step_shows_each_traceback_once_unless_it_has_succeeded(
     )
     step = StepRecord("ask", 2, 0, 5, 0, None, status=status, errors=errors)
 
-    first, *rest = (line.strip() for line in tasks.step_lines(step))
+    first, *rest = (line.strip() for line in tasks.step_lines(*list_steps([step])))
 
     assert first.removesuffix("  failed") == "ask #2  5ms"
     assert rest == ["attempt 1: E: no", *["frames"] * tracebacks, "E: no"]

@@ -25,6 +25,7 @@ from coordq.work.tasks.calls.budgets import Budget
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.history.model import AttemptFailure
 from coordq.work.tasks.journal.model import StepRecord
+from coordq.work.tasks.journal.timeline import list_steps
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.tasks.queues.worker_info import read_worker
@@ -130,8 +131,9 @@ def test_attempts_steps_and_budgets_leave_out_what_is_usual() -> None:
 
     assert tasks.attempt_line(FAILURE) == "ended at -: E: no"
     assert tasks.attempt_line(full) == "attempt 2, step 'ask' at - (release v2): E: no"
-    assert tasks.step_line(StepRecord("ask", 1, 0, 5, 0, None)) == "ask  5ms"
-    assert tasks.step_line(step) == "ask #2  5ms  attempt 3  cost 40  failed"
+    first, second = list_steps([StepRecord("ask", 1, 0, 5, 0, None), step])
+    assert tasks.step_line(first) == "ask  5ms"
+    assert tasks.step_line(second) == "ask #2  5ms  attempt 3  cost 40  failed"
     assert tasks.budget_line(Budget("T", 5, 3), "T") == "3 of 5 units spent"
     assert tasks.budget_line(Budget("P", 5, 3), "T") == "3 of 5 units spent (budget of task P)"
 

@@ -308,3 +308,63 @@ def test_mcp_tools_are_steps_unless_they_are_excluded(tasks: Tasks, *, is_async:
     assert effects == ["open", "order 1", "order -1", "open"]
     assert results[0] == results[1]
     assert results[0][2] == -32602
+
+
+def test_the_summary_of_an_mcp_call_has_its_error(tasks: Tasks) -> None:
+    """The SDK returns a tool's error as a result."""
+    mcp = pytest.importorskip("mcp")
+    from mcp.server import MCPServer
+
+    server = MCPServer("shop")
+
+    @server.tool()
+    async def share(n: int, password: str) -> str:
+        return f"{len(password) // n} each"
+
+    async def run() -> None:
+        with durable_models():
+            async with mcp.Client(server) as session:
+                for n in (2, 0):
+                    await session.call_tool("share", {"n": n, "password": "sesame"})
+
+    handle = tasks.start(run)
+    handle.result(60)
+
+    _, good, _, bad = (step.summary for step in tasks.client.tasks.steps(handle.id))
+    assert good == coordq.StepSummary("tool", "share", "", "n=2, password=**********", "3 each")
+    assert bad
+    assert bad.is_error
+
+
+def test_a_retry_from_a_tool_drops_its_start_unless_a_parallel_call_has_ended(tasks: Tasks) -> None:
+    has_started, has_finished = asyncio.Event(), asyncio.Event()
+
+    @durable_tool
+    async def slow() -> None:
+        has_started.set()
+        await has_finished.wait()
+
+    @durable_tool
+    async def quick(n: int) -> None:
+        effects.append(f"quick {n}")
+
+    async def overtake() -> None:
+        await has_started.wait()
+        await quick(1)
+        has_finished.set()
+
+    async def run() -> None:
+        with durable_models():
+            await asyncio.gather(slow(), overtake())
+            if effects == ["quick 1"]:
+                await quick(2)
+
+    handle = tasks.start(run)
+    handle.result(60)
+
+    preview = tasks.client.tasks.preview_retry(handle.id, from_step="tool slow")
+    assert preview.kept_steps == ("tool quick",)
+    # The next run leaves the last call out, which it could not do if its start were kept.
+    tasks.client.tasks.retry(handle.id, from_step="tool quick #2")
+    handle.result(60)
+    assert len(tasks.client.tasks.steps(handle.id)) == 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial, wraps
 from typing import Any
 
@@ -28,7 +29,7 @@ def refund_raising(error_class: Any) -> Any:
     return refund
 
 
-def with_pydantic_ai(url: str, question: str) -> object:
+async def with_pydantic_ai(client: Any, question: str) -> object:
     from pydantic_ai import Agent, ModelRetry
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider
@@ -36,24 +37,26 @@ def with_pydantic_ai(url: str, question: str) -> object:
     from coordq.integrations.pydantic_ai import CoordqDurability
 
     clerk = Agent(
-        OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=new_client(url))),
+        OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)),
         name="clerk",
         tools=[find_order, refund_raising(ModelRetry)],
         capabilities=[CoordqDurability(cost=lambda _: 2)],
     )
-    return clerk.run_sync(question).output
+    return (await clerk.run(question)).output
 
 
-def with_openai_agents(url: str, question: str) -> object:
+async def with_openai_agents(client: Any, question: str) -> object:
     from agents import OpenAIProvider, RunConfig, function_tool
 
     from coordq.integrations.openai_agents import DurableAgent, DurableRunner
 
     tools: Any = [function_tool(find_order), function_tool(support.refund)]
     clerk = DurableAgent[None]("clerk", model=MODEL, tools=tools)
-    provider = OpenAIProvider(openai_client=new_client(url), use_responses=False)
+    provider = OpenAIProvider(openai_client=client, use_responses=False)
     config = RunConfig(model_provider=provider, tracing_disabled=True)
-    return DurableRunner().run_sync(clerk, question, run_config=config, max_turns=40).final_output
+    return (
+        await DurableRunner().run(clerk, question, run_config=config, max_turns=40)
+    ).final_output
 
 
 def with_langchain(url: str, question: str) -> object:
@@ -69,11 +72,19 @@ def with_langchain(url: str, question: str) -> object:
     return run_agent(clerk, {"messages": [("user", question)]})["messages"][-1].text
 
 
+def with_client(run_agent: Any, url: str, question: str) -> object:
+    async def run() -> object:
+        async with new_client(url) as client:
+            return await run_agent(client, question)
+
+    return asyncio.run(run())
+
+
 INTEGRATIONS: dict[str, Any] = {
     "openai": support.answer,
     "openai:streamed": partial(support.answer, stream=True),
-    "pydantic_ai": with_pydantic_ai,
-    "agents": with_openai_agents,
+    "pydantic_ai": partial(with_client, with_pydantic_ai),
+    "agents": partial(with_client, with_openai_agents),
     "langchain_openai": with_langchain,
 }
 """By the package that each needs."""

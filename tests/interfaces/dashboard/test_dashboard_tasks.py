@@ -227,3 +227,19 @@ def test_any_id_is_found(client: Client, tab: Tab) -> None:
     with tab.page.expect_response(re.compile("/tasks/json")) as download:
         tab.link("View as JSON").click()
     assert json.loads(download.value.text())["id"] == task_id
+
+
+def test_an_opened_row_of_an_agent_has_the_width_of_the_table(client: Client, tab: Tab) -> None:
+    pytest.importorskip("openai")
+    from dashboard.screenshots import add_agent_run
+
+    tab.open(f"/tasks/show?id={add_agent_run(client)}")
+    row = tab.rows("Steps and spawned tasks").filter(has_text="failed")
+    traceback = row.get_by_label("Traceback of attempt 1")
+    expect(row.locator("p:visible")).to_contain_text(["method='card'", "card has expired"])
+    expect(traceback).to_be_hidden()
+
+    row.locator("summary").click()
+
+    assert traceback.evaluate("one => one.offsetWidth / one.closest('table').offsetWidth") > 0.9
+    tab.check_all_looks()

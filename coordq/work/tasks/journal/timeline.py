@@ -22,30 +22,34 @@ class ListedStep(NamedTuple):
     status: str
     """The step's status, or `failed` if a tool has returned its error to the model."""
     retry_from: str
-    """The ID of the first step that has to be dropped for this one to run again."""
+    """The ID of the step to rewind to. For a tool, that may be the record of its start."""
 
 
 def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
     """Returns a row for each step, apart from records and from nodes whose calls have rows."""
-    ids = {f"{step.key}#{step.occurrence}": step for step in steps}
     calls = [step for step in steps if step.summary and step.summary.kind != "record"]
     callers = {step.key.rpartition("#")[0] for step in calls}
     counts: Counter[str] = Counter()
+    records: set[str] = set()
     rows = []
-    for step_id, step in ids.items():
-        name, number, status, first_id = step.key, step.occurrence, step.status, step_id
+    for step in steps:
+        step_id = f"{step.key}#{step.occurrence}"
+        name, number, status = step.key, step.occurrence, step.status
         if summary := step.summary:
-            is_hidden = summary.kind == "record" or (summary.kind == "node" and step.key in callers)
-            if is_hidden and status == SUCCEEDED and not summary.is_error:
+            status = FAILED if summary.is_error else status
+            is_caller = summary.kind == "node" and step.key in callers
+            if status == SUCCEEDED and (summary.kind == "record" or is_caller):
+                records.add(step_id)
                 continue
             if summary.kind != "record":
                 name = f"{summary.kind} {summary.name}".strip()
                 counts[name] += 1
                 number = counts[name]
-            status = FAILED if summary.is_error else status
-            outer, separator, own_id = step_id.rpartition("/")
-            if summary.kind == "tool" and (start_id := outer + separator + START + own_id) in ids:
-                first_id = start_id
+        outer, separator, own_id = step_id.rpartition("/")
+        start_id = f"{outer}{separator}{START}{own_id}"
+        retry_from = start_id if start_id in records else step_id
+        # A retry from an earlier start would also repeat this step, which has ended in between.
+        records = {one for one in records if step_id.startswith(one.replace(START, "", 1) + "/")}
         label = f"{name} #{number}" if number > 1 else name
-        rows.append(ListedStep(label, step_id, step, status, first_id))
+        rows.append(ListedStep(label, step_id, step, status, retry_from))
     return rows
