@@ -257,7 +257,7 @@ def _note_result(result: Any) -> None:
         note_result(result)
         return
     # An MCP server returns its errors. Version 2 of the SDK has renamed the field that says so.
-    is_error = any(getattr(result, field, False) for field in ("isError", "is_error"))
+    is_error = result.is_error if hasattr(result, "is_error") else result.isError
     texts = [getattr(part, "text", f"<{part.type}>") for part in result.content]
     note_result("\n".join(texts), is_error=is_error)
 
