@@ -335,7 +335,8 @@ def test_the_journal_has_each_text_once(scene: Scene, client: Client) -> None:
 
     assert [one.text for one in state["messages"][1:]] == [f"{topic} v1" for topic in topics]
     steps = client.tasks.steps(scene.handle.id)
-    assert [str(steps).count(topic) for topic in topics] == [1] * 20
+    journal = str(client.tasks.journal(scene.handle.id).to_json())
+    assert [journal.count(topic) for topic in topics] == [1] * 20
     sizes = [len(str(step.result)) for step in steps if "model" not in step.key][1:]
     assert sizes[-1] < sizes[3] * 1.1
 
