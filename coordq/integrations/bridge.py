@@ -95,7 +95,7 @@ def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
     BackgroundTasks.start_thread(copy_context().run, read, name="coordq-model-call")
     try:
         while True:
-            ctx.raise_if_cancelled()
+            _raise_if_stopped(ctx)
             try:
                 item = queue.get(timeout=BLOCKING_POLL_S)
             except Empty:
@@ -107,6 +107,16 @@ def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
             yield item
     finally:
         is_wanted = False
+
+
+def _raise_if_stopped(ctx: Context[Any]) -> None:
+    """Raises CancelledError if the task has to stop, or a step around the caller has timed out."""
+    ctx.raise_if_cancelled()
+    step = ctx._step  # noqa: SLF001 - internal API
+    while step is not None:
+        if step.is_abandoned:
+            raise asyncio.CancelledError
+        step = step.parent
 
 
 def awaitable_context(ctx: Context[Any], *, is_blocking: bool) -> Any:
@@ -285,7 +295,7 @@ async def _run_on(
     try:
         # The worker cannot cancel the asyncio tasks of another loop, so do that from here.
         while not call.done():
-            ctx.raise_if_cancelled()
+            _raise_if_stopped(ctx)
             await asyncio.wait([call], timeout=POLL_S)
         return call.result()
     finally:

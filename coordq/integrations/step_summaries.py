@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import is_dataclass, replace
+from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
 
 from pydantic import BaseModel
 
 from coordq.base.json_fields import read_json
-from coordq.base.masking import mask_fields, mask_keywords
+from coordq.base.masking import MASK, is_secret_name, mask_fields, mask_keywords, mask_texts
 from coordq.integrations.agent_events import mask_secrets
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
@@ -19,6 +20,14 @@ from coordq.work.tasks.journal.summary import StepSummary, start_of
 
 _VALUE_MAX: Final = 100
 _ARGS_MAX: Final = 400
+_EXAMINED_MAX: Final = 20_000
+"""How much of a text is masked. That is far more than is shown, so that no secret is cut in two."""
+_NAMED_VALUE: Final = re.compile(
+    r"""(?<![\w-])([\w-]++)(?=\\*["']? ?[:=] ?"""
+    r"""(?:\\*"([^"\\]{4,2000})|\\*'([^'\\]{4,2000})|(?:Bearer |Basic )?([^\s"'\\,;&}]{6,2000})))"""
+)
+"""Matches a name with its value in any text, as in `"token": "abcd"` or `API_KEY=abcdef`."""
+_URL_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)[^\s/@]+@")
 
 
 def described(step: StepCaller[Any], summary: StepSummary | None) -> StepCaller[Any]:
@@ -55,13 +64,19 @@ def note_result(result: object, *, is_error: bool = False) -> None:
 
 def _as_text(value: object) -> str:
     data = _as_data(value)
+    if len(text := data if isinstance(data, str) else _as_json(data)) > _EXAMINED_MAX:
+        return _masked(text)  # Searching all fields of a large result would block the event loop.
     # Frameworks often turn a result into JSON text, whose secret fields need masking too.
     with suppress(ValueError):
         if (masked := mask_fields(parsed := read_json(data))) != parsed:
             data = masked
     if not isinstance(data, str):
-        data = json.dumps(mask_fields(data), ensure_ascii=False, separators=(",", ":"))
+        data = _as_json(mask_fields(data))
     return _masked(data)
+
+
+def _as_json(data: object) -> str:
+    return json.dumps(data, ensure_ascii=False, separators=(",", ":"))
 
 
 def _as_data(value: object) -> Any:
@@ -74,9 +89,20 @@ def _as_data(value: object) -> Any:
 def _fields_or_text(value: object) -> object:
     if isinstance(value, bytes):
         return f"<{len(value):,} bytes>"
-    return vars(value) if isinstance(value, BaseModel) or is_dataclass(value) else str(value)
+    # Leave out the fields that an object hides in its own representations.
+    if isinstance(value, BaseModel):
+        hidden = {name for name, field in type(value).model_fields.items() if not field.repr}
+        return value.model_dump(exclude=hidden, warnings=False)
+    if is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in fields(value) if field.repr}
+    return str(value)
 
 
 def _masked(text: str) -> str:
+    text = text[:_EXAMINED_MAX]
+    named = _NAMED_VALUE.findall(text)
+    secrets = {"".join(values) for name, *values in named if is_secret_name(name)}
+    text = mask_texts(text, sorted(secrets, key=len, reverse=True))
+    text = _URL_PASSWORD.sub(rf"\1{MASK}@", text)
     masked: str = mask_secrets(current_context(), text)
     return mask_keywords(masked).encode(errors="replace").decode()

@@ -34,7 +34,13 @@ from coordq.work.tasks.journal.summary import StepSummary
 
 _MODEL: Final = "model"
 _OUTPUT_SCHEMAS: Final = ("ls_structured_output_format", "response_format", "response_json_schema")
-_FINISH_FIELDS: Final = ("normalized_finish_reason", "finish_reason", "stop_reason", "done_reason")
+_FINISH_FIELDS: Final = (
+    "normalized_finish_reason",
+    "finish_reason",
+    "stop_reason",
+    "stopReason",
+    "done_reason",
+)
 _SEND_FINISH_REASON: Final = ("anthropic", "google_genai")
 """The providers that always say why an answer has ended. LangChain checks OpenAI and Bedrock."""
 _ANSWERS: Final = TypedValues("the model")

@@ -40,6 +40,7 @@ from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
 from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.tasks.stored_error import stored_message
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
 _HAND_OVER: Final = "<hand-over>"
@@ -271,6 +272,8 @@ class NodeRun:
             except Exception as error:
                 is_own = not isinstance(error, GraphBubbleUp) and not unrepairable_cause(error)
                 if self.stores_errors and stores_record and is_own and run.fatal_error is None:
+                    text = stored_message(f"{type(error).__name__}: {error}")
+                    self.summary = replace(self.summary, text=text, is_error=True)
                     with run.as_framework_call():  # The record is no clean-up after this error.
                         await self._store([], error=dump_exception(error).decode())
                 raise
@@ -321,8 +324,7 @@ class NodeRun:
             record |= {name: found for name, found in patches.items() if found}
             for observer in observers:
                 observer.on_value_stored(self.state)
-            summary = replace(self.summary, is_error=True) if "error" in facts else self.summary
-            await store_record(self.ctx, END, record, with_files=True, summary=summary)
+            await store_record(self.ctx, END, record, with_files=True, summary=self.summary)
         except (CoordqError, RecursionError) as error:
             if getattr(error, "code", "result-not-json") not in _CANNOT_BE_STORED:
                 raise

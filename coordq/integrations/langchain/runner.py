@@ -194,12 +194,11 @@ class _Runner:
         saved = SavedThread(self.agent, config, self.is_blocking)
         in_memory = SavedThread(graph, config, self.is_blocking)
         read_key = short_key(f"{caller.prefix}read thread")
-        step = described(ctx.step, RECORD)
-        base = await step(read_key, saved.read)
+        base = await described(ctx.step, RECORD)(read_key, saved.read)
         await in_memory.write(base)
         output = await self._run(caller, ctx, graph, durability="exit")
         write_key = short_key(f"{caller.prefix}write thread")
-        await step(write_key, saved.copy_from, in_memory, base["id"], read_key)
+        await ctx.step(write_key, saved.copy_from, in_memory, base["id"], read_key)
         return output
 
     async def _run(self, caller: GraphCaller, ctx: Any, agent: Any, **options: Any) -> Any:

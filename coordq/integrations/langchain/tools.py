@@ -72,6 +72,10 @@ async def run_directly(
         call = _ToolCall(outer, ctx, tool.name, key, {}, config, execute_once)
         is_tool_call = isinstance(tool_input, dict) and tool_input.get("type") == "tool_call"
         call.args = tool_input["args"] if is_tool_call else tool_input
+        # Leave out the injected arguments, which may have the state with its prompts.
+        for_model = getattr(tool.tool_call_schema, "model_fields", None)
+        if isinstance(call.args, dict) and for_model is not None:
+            call.args = {name: one for name, one in call.args.items() if name in for_model}
         return await call.run(tool)
 
 

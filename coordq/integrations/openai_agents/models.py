@@ -226,17 +226,19 @@ def _check_tool_calls(
     If the model itself has written invalid JSON, the SDK tells the model, and runs no tool.
     """
     functions = [tool for tool in request["tools"] if isinstance(tool, agents.FunctionTool)]
-    need_arguments = {tool.name for tool in functions if tool.params_json_schema.get("required")}
+    schemas = {tool.name: tool.params_json_schema for tool in functions}
     max_tokens = request["model_settings"].max_tokens
     is_at_limit = max_tokens and response.usage.output_tokens >= max_tokens
     for item in response.output:
-        if item.type != "function_call" or item.name not in need_arguments:
+        if item.type != "function_call" or not schemas.get(item.name, {}).get("properties"):
             continue
-        if parse_object(item.arguments):
+        if parse_object(item.arguments) or item.arguments.strip() == "{}":
             continue
         if is_streamed and not response.usage.total_tokens:  # The usage comes last.
             raise ConnectionError(agent_steps.ENDED_EARLY)
-        if is_at_limit or not item.arguments:  # Without arguments, the tool would use its defaults.
+        # Without arguments, the SDK would call the function with its defaults.
+        lacks_arguments = not item.arguments and schemas[item.name].get("required")
+        if is_at_limit or lacks_arguments:
             raise mark_final(agents.ModelBehaviorError(agent_steps.CUT_OFF_CALL))
 
 

@@ -46,6 +46,8 @@ def _as_step(session: agents.Session, name: str) -> Any:
             raise unsupported("A session in memory", advice, has_alternative=True)
         if run is None:
             return await call()
-        return await described(run.ctx.step, RECORD)(run.key(f"session.{name}"), call)
+        # Lists show the steps that change the session, since a rewind would repeat them.
+        step = described(run.ctx.step, RECORD if name == "get_items" else None)
+        return await step(run.key(f"session.{name}"), call)
 
     return durable

@@ -29,6 +29,7 @@ from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.handlers.replay.inspection.threads import error_handled_by
 from tests.fixtures.commands import Shell
+from tests.integrations.any_agent.support import shown_text
 from tests.waiting import wait_until
 
 pytest.importorskip("langchain")
@@ -755,6 +756,23 @@ def test_a_retry_policy_asks_again_until_a_person_has_answered(
 
     assert scene.run(graph.add_edge(START, "write").compile())["data"] == ["a v2", "a v2"]
     assert scene.effects.count("model a") == 2
+
+
+def test_the_output_of_a_later_try_stays_after_a_replay(scene: Scene) -> None:
+    """The try has no record of its own, so the node's record used to withdraw its output."""
+
+    def write(state: State) -> Any:
+        if note("try") == 1:
+            raise ConnectionError
+        get_stream_writer()("before")
+        interrupt("ok?")
+        get_stream_writer()("after")
+
+    graph: Any = StateGraph(State)
+    graph.add_node("write", write, retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    scene.run(graph.add_edge(START, "write").compile())
+
+    assert shown_text(scene.handle) == "beforeafter"
 
 
 # -- Ordinary code --------------------------------------------------------------------------------

@@ -116,3 +116,21 @@ def test_a_timeout_ends_the_call_of_a_sync_task(client: Client, provider: LocalP
     with InProcessWorker(client, agent):
         assert client.tasks.run("chat", wait_timeout=120) == PROMPT
         assert provider.abandoned.wait(60)
+
+
+def test_the_timeout_of_a_step_ends_the_call_inside(
+    client: Client, provider: LocalProvider
+) -> None:
+    """The model call is a nested step, for which the outer step would otherwise wait."""
+    pytest.importorskip("openai")
+    agent = coordq.Agent("stopped")
+
+    @agent.task
+    def chat(ctx: coordq.SyncContext) -> Any:
+        step = ctx.step.options(timeout=3, max_attempts=20, backoff=coordq.Backoff.fixed(0))
+        return step("agent", with_block, provider.url, stream=False)
+
+    provider.held_call = 1
+    with InProcessWorker(client, agent):
+        assert client.tasks.run("chat", wait_timeout=120) == PROMPT
+        assert provider.abandoned.wait(60)

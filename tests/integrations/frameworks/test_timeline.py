@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
+from pydantic import BaseModel, Field, SecretStr
 
 from benchmarks.provider import LocalProvider, Turn
-from coordq import Agent, Client
+from coordq import Agent, Client, current_context
 from coordq.base.ids import shard_of
 from coordq.base.masking import MASK
 from coordq.engine import keys
-from coordq.testing import InProcessWorker
+from coordq.integrations.any_agent import durable_tool
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.journal._sync.api import get_entries
 from dashboard import sample
 
@@ -171,3 +174,93 @@ def test_a_node_without_calls_has_a_row(client: Client, provider: LocalProvider)
 
     (row,) = Desk(client, provider, "").rows(handle.id)
     assert row.startswith("node classify ")
+
+
+class Customer(BaseModel):
+    name: str
+    card: str = Field(repr=False)
+
+
+@dataclass(slots=True)
+class Account:
+    user: str
+    pin: str = field(repr=False)
+
+
+def test_secrets_that_the_application_passes_to_a_tool_are_not_stored(client: Client) -> None:
+    """Only the row has the arguments, so nothing else would have stored these."""
+    agent = Agent("secrets")
+
+    @durable_tool
+    def connect(*_values: Any, **_named: Any) -> str:
+        return 'HTTP 200: {"access_token": "hunter-5"}' + "x" * 30_000
+
+    @agent.task
+    def job() -> None:
+        connect(Customer(name="Ada", card="hunter-1"), Account("bob", "hunter-2"))
+        connect(url="postgres://ann:hunter-3@db", key=SecretStr("hunter-4"))
+        connect(body='{"password": "hunter-6"}', command="API_KEY=hunter-7 run")
+
+    handle = client.tasks.enqueue("job")
+    run_burst(client, agent)
+
+    summaries = str([step.summary for step in client.tasks.steps(handle.id)])
+    assert all(text in summaries for text in ("Ada", "bob", "postgres://ann:", "HTTP 200", " run"))
+    assert "hunter" not in summaries
+
+
+def test_a_graph_shows_a_handled_error_and_no_injected_argument(client: Client) -> None:
+    graphs = pytest.importorskip("langgraph.graph")
+    from langchain_core.tools import InjectedToolArg, tool
+
+    from coordq.integrations.langchain import run_agent
+
+    def search(query: str, prompt: str) -> str:
+        """Finds nothing."""
+        return f"{len(query)} {len(prompt)}"
+
+    search.__annotations__["prompt"] = Annotated[str, InjectedToolArg]
+
+    def think(_: Any) -> None:
+        tool(search).invoke({"query": "bees", "prompt": "You are a beekeeper."})
+        raise ValueError("no bees")
+
+    agent = Agent("graph")
+
+    @agent.task
+    def job() -> None:
+        graph = graphs.StateGraph(dict).add_node("think", think, error_handler=lambda _: {})
+        run_agent(graph.set_entry_point("think").compile(), {})
+
+    handle = client.tasks.enqueue("job")
+    run_burst(client, agent)
+
+    summaries = str([step.summary for step in client.tasks.steps(handle.id)])
+    assert "query='bees'" in summaries
+    assert "ValueError: no bees" in summaries
+    assert "beekeeper" not in summaries
+
+
+def test_a_retry_from_a_tool_keeps_a_step_that_ended_while_the_tool_ran(client: Client) -> None:
+    agent = Agent("parallel")
+    has_started, has_charged = asyncio.Event(), asyncio.Event()
+
+    @durable_tool
+    async def refund() -> None:
+        has_started.set()
+        await has_charged.wait()
+
+    async def charge() -> None:
+        await has_started.wait()
+        ctx: Any = current_context()
+        await ctx.step("charge", str)
+        has_charged.set()
+
+    @agent.task
+    async def job() -> None:
+        await asyncio.gather(refund(), charge())
+
+    handle = client.tasks.enqueue("job")
+    run_burst(client, agent)
+
+    assert client.tasks.preview_retry(handle.id, from_step="tool refund").kept_steps == ("charge",)

@@ -111,7 +111,9 @@ def openai_agents(api: str, url: str, *, stream: bool) -> str:
 
     kind = agents.OpenAIChatCompletionsModel if api == "chat" else agents.OpenAIResponsesModel
     model = kind("m", _openai_client(url))
-    tidier = DurableAgent[None]("tidier", model=model, tools=[agents.function_tool(delete)])
+    # Without strict mode, the parameter with its default is not required.
+    tool = agents.function_tool(delete, strict_mode=stream)
+    tidier = DurableAgent[None]("tidier", model=model, tools=[tool])
     settings = agents.ModelSettings(max_tokens=10)
     config = agents.RunConfig(tracing_disabled=True, model_settings=settings)
     result = asyncio.run(DurableRunner(emit=stream).run(tidier, PROMPT, run_config=config))

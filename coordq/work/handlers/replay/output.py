@@ -74,7 +74,9 @@ class OutputWriter:
         for emitter in sorted(self.earlier_emitters):
             is_inside = emitter.startswith(f"{step_id}/")
             has_outcome = f"{STEP} {emitter}" in self._run.journal.outcomes
-            if emitter == step_id or (is_inside and not has_outcome):
+            # A section that has no record, such as a node's second try, may have emitted again.
+            is_outdated = not has_outcome and emitter not in self._counts
+            if emitter == step_id or (is_inside and is_outdated):
                 await self._drop(emitter)
 
     async def withdraw(self, step_id: str) -> None:

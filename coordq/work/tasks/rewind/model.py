@@ -122,7 +122,11 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
 
 def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
     """Returns the steps that lists name by their summaries instead of their keys."""
-    return list_steps([journal.step_record(one) for one in journal.last_attempts() if one.summary])
+    entries = journal.last_attempts()
+    if not any(entry.summary for entry in entries):
+        return []
+    rows = list_steps([journal.step_record(entry) for entry in entries])
+    return [row for row in rows if row.step.summary]
 
 
 def _without_occurrences(step_id: str) -> str:

@@ -540,6 +540,7 @@ class Steps:
         except (asyncio.CancelledError, Exception) as error:
             has_timed_out = step in self.timeouts and self.timeouts[step].expired()
             is_stopped = self._run.is_stopped and self._run.ended_by is None
+            step.is_abandoned |= has_timed_out  # Its model calls end, or the step would await them.
             if has_timed_out or is_stopped or is_own_timeout(error):
                 subprocesses.is_abandoned = True
                 await subprocesses.end()
