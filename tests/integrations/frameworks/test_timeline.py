@@ -18,6 +18,7 @@ from coordq import Agent, Client, current_context
 from coordq.base.ids import shard_of
 from coordq.base.masking import MASK
 from coordq.engine import keys
+from coordq.errors import InvalidOption
 from coordq.integrations.any_agent import durable_tool
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.journal._sync.api import get_entries
@@ -264,3 +265,5 @@ def test_a_retry_from_a_tool_keeps_a_step_that_ended_while_the_tool_ran(client: 
     run_burst(client, agent)
 
     assert client.tasks.preview_retry(handle.id, from_step="tool refund").kept_steps == ("charge",)
+    with pytest.raises(InvalidOption, match=r"Its steps are charge.* tool refund"):
+        client.tasks.preview_retry(handle.id, from_step="tool refunt")

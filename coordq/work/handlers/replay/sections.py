@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
+from coordq.base import clock
 from coordq.work.handlers.replay.identity import Occurrences, current_section
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, WAIT, Entry, read_wait_id
 
@@ -54,6 +55,7 @@ class Section:
         """The step inside which the section runs, or None."""
         self.id: str = same_as or (f"{outer.id}/{key}#1" if outer else f"{key}#1")
         self.effect_path: str = f"{outer.effect_path}/{key}#1" if outer else self.id
+        self.began_at = clock.monotonic()
         self.occurrences = Occurrences()
         self.published: dict[tuple[str, str], str] = {}
 

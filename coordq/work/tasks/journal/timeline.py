@@ -26,8 +26,8 @@ class ListedStep(NamedTuple):
 
 
 def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
-    """Returns a row for each step, apart from records and from nodes whose calls have rows."""
-    calls = [step for step in steps if step.summary and step.summary.kind != "record"]
+    """Returns a row for each step, apart from records and from nodes that their calls name."""
+    calls = [step for step in steps if step.summary and step.summary.node]
     callers = {step.key.rpartition("#")[0] for step in calls}
     counts: Counter[str] = Counter()
     records: set[str] = set()
@@ -38,7 +38,8 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
         if summary := step.summary:
             status = FAILED if summary.is_error else status
             is_caller = summary.kind == "node" and step.key in callers
-            if status == SUCCEEDED and (summary.kind == "record" or is_caller):
+            is_bookkeeping = summary.kind == "record" or is_caller
+            if is_bookkeeping and status == SUCCEEDED and not step.changed_files:
                 records.add(step_id)
                 continue
             if summary.kind != "record":
@@ -48,7 +49,8 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
         outer, separator, own_id = step_id.rpartition("/")
         start_id = f"{outer}{separator}{START}{own_id}"
         retry_from = start_id if start_id in records else step_id
-        # A retry from an earlier start would also repeat this step, which has ended in between.
+        # A retry from an earlier start would also repeat this step, which has ended in between. So
+        # keep only the starts of the tools that this step is a part of.
         records = {one for one in records if step_id.startswith(one.replace(START, "", 1) + "/")}
         label = f"{name} #{number}" if number > 1 else name
         rows.append(ListedStep(label, step_id, step, status, retry_from))

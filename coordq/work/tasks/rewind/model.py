@@ -111,10 +111,12 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
             choices = join_names([step.id for step in matches], NAMED_MAX)
             message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
             raise InvalidOption(message, option="from_step")
-    for row in list_agent_steps(journal):
+    rows = list_agent_steps(journal)
+    for row in rows:
         if row.label == name:
             return find_step(task_id, journal, row.retry_from)
-    names = [step_name(step.id) for step in steps]
+    names = [step_name(step.id) for step in steps if not step.summary]
+    names += [row.label for row in rows]
     hint = did_you_mean(name, names) or "."
     known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
     raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")

@@ -15,6 +15,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.files.workspace import STEP_KEY, Workspace
 from coordq.work.handlers.replay.files.written_files import install_audit_hook
+from coordq.work.tasks.journal.summary import RECORD
 from coordq.work.tasks.workspaces.private_folder import workspace_path
 
 if TYPE_CHECKING:
@@ -93,7 +94,9 @@ class WorkspaceBlock:
         """Stores a value as a step. A replay gets the earlier value instead."""
         # A handler that continues from a checkpoint may have skipped earlier blocks.
         key = f"{key} {self._workspace.run.checkpoints.state_digest_if_read}".strip()
-        return self._ctx.step._with(max_attempts=1, is_record=True)(key, lambda: value)
+        return self._ctx.step._with(max_attempts=1, is_record=True, step_summary=RECORD)(
+            key, lambda: value
+        )
 
     async def _open(self, stored_path: str) -> None:
         run = self._workspace.run

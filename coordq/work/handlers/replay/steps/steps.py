@@ -98,8 +98,11 @@ class StepCall(DurableCall):
             raise
         own_id = f"{key}#{occurrence}"
         step_id = f"{outer.id}/{own_id}" if outer else own_id
+        self.section_began_at = 0.0
+        """For the last record of a section, whose duration is that of the whole section."""
         if key == END and isinstance(outer, Section):
             key, step_id = outer.key, outer.id
+            self.section_began_at = outer.began_at
         super().__init__(STEP, step_id, parent.inner_scope if parent else run.scope)
         self.key = key
         self.function = function
@@ -453,7 +456,7 @@ class Steps:
             await self._wait_for_limits(step)
         step.scope.running.add(step)
         step.attempt = max([step.last_failed_attempt, *run.journal.retries.get(step.name, ())]) + 1
-        step.began_at = clock.monotonic()
+        step.began_at = step.section_began_at or clock.monotonic()
 
     async def _wait_for_limits(self, step: StepCall) -> None:
         limits = self._step_limits()

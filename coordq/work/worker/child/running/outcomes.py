@@ -148,7 +148,9 @@ def of_step_retry(claim: ClaimLike, retry: StepRetry) -> TaskOutcome:
 def of_wait(claim: ClaimLike, wait: Suspended) -> TaskOutcome:
     """Returns the outcome of a run that suspended for a wait, a step retry or a step's limit."""
     if isinstance(wait, HandedOver):
-        return interrupted(claim, because=f"{SHUTTING_DOWN}, and hands it over between two steps")
+        return interrupted(
+            claim, because=f"{SHUTTING_DOWN}, and has handed it over between two steps"
+        )
     if isinstance(wait, Parked):
         reason = f"its step {wait.key!r} had to wait for limit {wait.name!r}".encode()
         return TaskOutcome("park", claim.id, claim.fence, reason, _ms(wait.delay_s))
