@@ -40,7 +40,7 @@ def tool_summary(name: str, args: object, node: str = "") -> StepSummary:
     data = _as_data(args)
     with suppress(ValueError):
         data = read_json(data)
-    data = mask_fields(data)
+    data = mask_fields(data, ["auth"])  # HTTP clients take a user and a password under that name.
     named = data.items() if isinstance(data, dict) else [("input", data)]
     # Shorten each value separately, so that a long one does not hide the others.
     pairs = [f"{key}={start_of(_masked(repr(value)), _VALUE_MAX)}" for key, value in named]

@@ -200,6 +200,7 @@ def test_secrets_that_the_application_passes_to_a_tool_are_not_stored(client: Cl
     def job() -> None:
         connect(Customer(name="Ada", card="hunter-1"), Account("bob", "hunter-2"))
         connect(url="postgres://ann:hunter-3@db", key=SecretStr("hunter-4"))
+        connect(auth=("ann", "hunter-8"))
         connect(body='{"password": "hunter-6"}', command="API_KEY=hunter-7 run")
 
     handle = client.tasks.enqueue("job")
