@@ -95,8 +95,8 @@ def unsupported(what: str, advice: str, *, has_alternative: bool = False) -> Exc
 def require_release(package: str, lowest: str) -> None:
     """Raises ImportError if the installed framework is older than its adapter supports.
 
-    The extra has the same bound, but an application that already has its framework often installs
-    coordq without the extra. An older release may import well, and then behave differently.
+    The extra has the same bound, but an application that already has its framework often
+    leaves the extra out. An older release may import well, and then behave differently.
     """
     try:
         installed = metadata.version(package)
