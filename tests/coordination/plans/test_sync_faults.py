@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import signal
 import subprocess
@@ -248,8 +249,14 @@ def test_differing_digests_after_quiet_are_an_event(fleet: PlanFleet) -> None:
 
 
 @pytest.mark.integration
-def test_damaged_records_harm_only_themselves(fleet: PlanFleet) -> None:
+def test_damaged_records_harm_only_themselves(
+    fleet: PlanFleet, request: pytest.FixtureRequest
+) -> None:
     """Deltas, conflicts and the numbers of the plan's record."""
+    # Deeply nested JSON reaches the recursion limit. A garbage collection at that depth would make
+    # the finalizers of other tests' objects fail.
+    gc.disable()
+    request.addfinalizer(gc.enable)
     ada = fleet.open("ada")
     numbers = ("edits", "bytes", "window", "generation", "created", "trim_after", "trim_until")
 
