@@ -113,10 +113,8 @@ def _raise_if_stopped(ctx: Context[Any]) -> None:
     """Raises CancelledError if the task has to stop, or a step around the caller has timed out."""
     ctx.raise_if_cancelled()
     step = ctx._step  # noqa: SLF001 - internal API
-    while step is not None:
-        if step.is_abandoned:
-            raise asyncio.CancelledError
-        step = step.parent
+    if step is not None and step.is_inside_abandoned_step:
+        raise asyncio.CancelledError
 
 
 def awaitable_context(ctx: Context[Any], *, is_blocking: bool) -> Any:

@@ -24,7 +24,7 @@ from pydantic import BaseModel
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import name_run, parallel_runs_error, short_key
-from coordq.integrations.step_summaries import described
+from coordq.integrations.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.identity import running_task, sequential_caller
 from coordq.work.handlers.replay.run import DurableRun
@@ -81,7 +81,7 @@ async def start_run(
         return start
 
     name = name_run(ctx, f"{name}[{start['input']}]", example=example)
-    await described(ctx.step, RECORD)(short_key(_START + name), record)
+    await with_summary(ctx.step, RECORD)(short_key(_START + name), record)
     return name
 
 

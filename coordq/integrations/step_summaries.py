@@ -30,7 +30,7 @@ _NAMED_VALUE: Final = re.compile(
 _URL_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)[^\s/@]+@")
 
 
-def described(step: StepCaller[Any], summary: StepSummary | None) -> StepCaller[Any]:
+def with_summary(step: StepCaller[Any], summary: StepSummary | None) -> StepCaller[Any]:
     """Returns a `step` that stores the summary with each attempt, whether it succeeds or not."""
     return step._with(step_summary=summary)  # noqa: SLF001 - internal API
 
@@ -64,11 +64,14 @@ def note_result(result: object, *, is_error: bool = False) -> None:
 
 def _as_text(value: object) -> str:
     data = _as_data(value)
-    if len(text := data if isinstance(data, str) else _as_json(data)) > _EXAMINED_MAX:
+    text = data if isinstance(data, str) else _as_json(data)
+    if len(text) > _EXAMINED_MAX:
         return _masked(text)  # Searching all fields of a large result would block the event loop.
     # Frameworks often turn a result into JSON text, whose secret fields need masking too.
     with suppress(ValueError):
-        if (masked := mask_fields(parsed := read_json(data))) != parsed:
+        parsed = read_json(data)
+        masked = mask_fields(parsed)
+        if masked != parsed:
             data = masked
     if not isinstance(data, str):
         data = _as_json(mask_fields(data))

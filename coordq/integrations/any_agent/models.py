@@ -35,7 +35,7 @@ from coordq.integrations.bridge import (
     call_blocking,
     interruptible,
 )
-from coordq.integrations.step_summaries import described, note_answer
+from coordq.integrations.step_summaries import note_answer, with_summary
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -238,7 +238,7 @@ class _ModelStep:
             )
         # The task's `retry_on` names the errors of an SDK, but the SDK never sees these errors.
         step = ctx.step.options(retry_on=Exception, no_retry_on=())
-        step = described(step, StepSummary("model", self.request.model))
+        step = with_summary(step, StepSummary("model", self.request.model))
         limits = block.options.limits
         estimate = self.request.estimate() if limits else 0
         try:

@@ -21,7 +21,7 @@ from coordq.integrations.agent_steps import ModelOptions, ToolDecision
 from coordq.integrations.any_agent.block import Block, current_block
 from coordq.integrations.any_agent.step_keys import ToolInputs, step_keys
 from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
-from coordq.integrations.step_summaries import described, note_result, tool_summary
+from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.current import find_context, find_task_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
@@ -247,9 +247,9 @@ async def _run_tool_step(
 
     # Record the start, or a replay that takes another path would overlook an interrupted effect.
     record_start = ctx.step._with(cleanup=bool(options.get("cleanup")), changes_files=False)  # noqa: SLF001 - internal API
-    await described(record_start, RECORD)(START + key, _nothing)
+    await with_summary(record_start, RECORD)(START + key, _nothing)
     step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
-    return values.load(await described(ctx.step, summary).options(**options)(key, attempt))
+    return values.load(await with_summary(ctx.step, summary).options(**options)(key, attempt))
 
 
 def _note_result(result: Any) -> None:

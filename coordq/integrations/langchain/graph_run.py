@@ -32,7 +32,7 @@ from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, numbered_key, unsupported
 from coordq.integrations.bridge import as_async
-from coordq.integrations.step_summaries import described
+from coordq.integrations.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
@@ -286,7 +286,7 @@ async def store_record(
     With `with_files`, the step also stores the changes to the task's workspace.
     """
     step = ctx.step._with(max_attempts=1, is_record=True, changes_files=with_files)  # noqa: SLF001 - internal API
-    return await described(step, summary)(key, as_async(lambda: record))
+    return await with_summary(step, summary)(key, as_async(lambda: record))
 
 
 def without_message_ids(value: Any) -> Any:

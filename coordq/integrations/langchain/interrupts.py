@@ -16,7 +16,7 @@ from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_approval
 from coordq.integrations.agent_steps import short_key
 from coordq.integrations.langchain.graph_run import GraphCaller
-from coordq.integrations.step_summaries import described
+from coordq.integrations.step_summaries import with_summary
 from coordq.work.tasks.journal.model import step_name
 from coordq.work.tasks.journal.summary import RECORD
 
@@ -82,7 +82,7 @@ async def _ask(caller: GraphCaller, ctx: Any, question: InterruptCall) -> Any:
 async def _announce(caller: GraphCaller, ctx: Any, key: str, tool: str | None) -> None:
     if caller.options.events:
         # Use a step, or the node's own output would replace the event when the node starts again.
-        await described(ctx.step, RECORD)(f"announce {key}", emit_approval, ctx, key, tool)
+        await with_summary(ctx.step, RECORD)(f"announce {key}", emit_approval, ctx, key, tool)
 
 
 async def _decide(caller: GraphCaller, ctx: Any, key: str, call: Any) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.bridge import interruptible
 from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
-from coordq.integrations.step_summaries import described, note_answer
+from coordq.integrations.step_summaries import note_answer, with_summary
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.journal.model import Entry
@@ -104,7 +104,7 @@ class ModelCall:
         limits = self.caller.options.limits
         estimate = self._estimate() if limits else 0
         name = getattr(self.model, "model_name", None) or getattr(self.model, "model", "")
-        step = described(self.ctx.step, StepSummary("model", str(name), self.caller.node))
+        step = with_summary(self.ctx.step, StepSummary("model", str(name), self.caller.node))
         with self.caller.run.as_framework_call(is_model=True):
             return await agent_steps.model_step(
                 step, key, self._attempt, limits=limits, estimate=estimate

@@ -188,7 +188,8 @@ class NodeRun:
         # LangGraph starts its queued nodes even after another one has suspended the task.
         # But a graph inside a step has to finish, like any running step.
         is_in_step = run.durable_run.steps.current is not None
-        if end := (None if is_in_step else run.durable_run.ended_by) or run.fatal_error:
+        suspension = None if is_in_step else run.durable_run.ended_by
+        if end := suspension or run.fatal_error:
             raise end
         runtime = runtime_of(self.config)
         self._section = Section(run.durable_run, self.key)

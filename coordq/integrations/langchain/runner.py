@@ -35,7 +35,7 @@ from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.integrations.run_names import start_run
-from coordq.integrations.step_summaries import described
+from coordq.integrations.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.tasks.journal.summary import RECORD, StepSummary
@@ -194,7 +194,7 @@ class _Runner:
         saved = SavedThread(self.agent, config, self.is_blocking)
         in_memory = SavedThread(graph, config, self.is_blocking)
         read_key = short_key(f"{caller.prefix}read thread")
-        base = await described(ctx.step, RECORD)(read_key, saved.read)
+        base = await with_summary(ctx.step, RECORD)(read_key, saved.read)
         await in_memory.write(base)
         output = await self._run(caller, ctx, graph, durability="exit")
         write_key = short_key(f"{caller.prefix}write thread")

@@ -25,7 +25,7 @@ from coordq.integrations.langchain.interrupts import InterruptCall, InterruptInT
 from coordq.integrations.langchain.nodes import NodeRun, roots_of, runtime_of
 from coordq.integrations.langchain.private_names import with_answers
 from coordq.integrations.langchain.recording import Recording, finish_emitting
-from coordq.integrations.step_summaries import described, note_result, tool_summary
+from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.sections import Section
@@ -150,7 +150,7 @@ class _ToolCall:
         context = self._runtime.context
         changes = ToolChanges(context, self._place, _NO_STEP, self._roots(), self._group)
         attempt = partial(self._attempt, is_first=key == self.key)
-        step = described(self.ctx.step, tool_summary(self.name, self.args, self.outer.node))
+        step = with_summary(self.ctx.step, tool_summary(self.name, self.args, self.outer.node))
         with self.outer.run.as_framework_call():
             run_step = partial(step, key, changes.record, attempt)
             return await changes.restore(self.outer.step(key, run_step))

@@ -21,7 +21,7 @@ from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.bridge import LoopContext
 from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
-from coordq.integrations.step_summaries import described, note_answer
+from coordq.integrations.step_summaries import note_answer, with_summary
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.journal.summary import StepSummary
 
@@ -160,7 +160,7 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
     key = run.last_model_key = run.key("model")
-    step = described(run.ctx.step, StepSummary("model", str(getattr(model, "model", ""))))
+    step = with_summary(run.ctx.step, StepSummary("model", str(getattr(model, "model", ""))))
     stored = await agent_steps.model_step(step, key, call, limits=limits, estimate=estimate)
     response = _load(stored)
     run.open_calls = [item.call_id for item in response.output if item.type == "function_call"]

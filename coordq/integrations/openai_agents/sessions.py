@@ -9,7 +9,7 @@ import agents
 
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.run import current_run
-from coordq.integrations.step_summaries import described
+from coordq.integrations.step_summaries import with_summary
 from coordq.work.tasks.journal.summary import RECORD
 
 _METHODS: Final = ("get_items", "add_items", "pop_item", "clear_session")
@@ -47,7 +47,7 @@ def _as_step(session: agents.Session, name: str) -> Any:
         if run is None:
             return await call()
         # Lists show the steps that change the session, since a rewind would repeat them.
-        step = described(run.ctx.step, RECORD if name == "get_items" else None)
+        step = with_summary(run.ctx.step, RECORD if name == "get_items" else None)
         return await step(run.key(f"session.{name}"), call)
 
     return durable

@@ -20,7 +20,7 @@ from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.private_names import handoff_target, input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
-from coordq.integrations.step_summaries import described, note_result, tool_summary
+from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
 from coordq.work.handlers.replay.steps.step_results import codec_of
@@ -120,7 +120,7 @@ async def _invoke_handoff(
     # If the handoff reports its errors to the model, turn off the step's retries (`retry_on=()`).
     # The model then decides whether to try again.
     step = run.ctx.step.options(retry_on=()) if handoff.failure_error_function else run.ctx.step
-    step = described(step, tool_summary(handoff.tool_name, arguments or {}))
+    step = with_summary(step, tool_summary(handoff.tool_name, arguments or {}))
     changes = ToolChanges(call.context, f"the handoff {handoff.tool_name!r}", workaround)
     stored = await changes.restore(step(run.key(handoff.tool_name), changes.record, attempt))
     if "bad_arguments" in stored:
@@ -199,7 +199,7 @@ async def _invoke(
             # (`retry_on=()`). The model then decides whether to try again.
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
-            step = described(step, tool_summary(tool.name, arguments))
+            step = with_summary(step, tool_summary(tool.name, arguments))
             changes = ToolChanges(call.context, f"the tool {tool.name!r}", "add @without_step")
             attempt = partial(_call_in_step, run, tool, call, arguments)
             stored = await changes.restore(step(run.key(label), changes.record, attempt))

@@ -40,7 +40,7 @@ from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
 from coordq.integrations.run_names import start_run
-from coordq.integrations.step_summaries import described, note_answer, tool_summary
+from coordq.integrations.step_summaries import note_answer, tool_summary, with_summary
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, find_task_context
@@ -434,7 +434,7 @@ class _AgentSteps:
         if operation.model_run and number % self.models:
             operation.fallbacks = retries.fallbacks_of(operation.model_run)
         step_key = agent_steps.numbered_key(key, number)
-        step = described(ctx.step, operation.summary)
+        step = with_summary(ctx.step, operation.summary)
         try:
             if not operation.model_run:
                 return await step(step_key, _Operation.run, operation)

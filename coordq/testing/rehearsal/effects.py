@@ -87,8 +87,8 @@ class EffectCheck:
         run, step = current_run(), current_step.get()
         if run is None or step is None or (stack := CallStack()).is_harmless:
             return
-        if not step.options.changes_files:
-            return  # This is an adapter's model call, which fails if the provider has not answered.
+        if step.summary and step.summary.kind == "model":
+            return  # An adapter retries a model call only if the provider has not answered.
         earlier = self._writing_steps.get((run.ctx.task_id, step.id), step)
         self._writing_steps[run.ctx.task_id, step.id] = step
         if earlier is not step and earlier.is_abandoned:
@@ -195,7 +195,7 @@ class EffectCheck:
         return taken
 
 
-def cure_for(action: str) -> str:
+def advice_for(action: str) -> str:
     """Returns the advice for an effect outside steps."""
     if action.startswith("appends"):
         return "Move the call into ctx.step or a tool, and the file into ctx.workspace()."
@@ -207,7 +207,7 @@ def _report(run: WatchedRun, effect: _Effect, *, is_repeated: bool) -> None:
     if effect.kind == "connection":
         problem = "coordq cannot tell whether that is safe to repeat. If not, move it into a step."
     elif is_repeated:
-        problem = f"A crash repeats it. {cure_for(effect.action)}"
+        problem = f"A crash repeats it. {advice_for(effect.action)}"
     else:
         problem = "No step follows, so only a crash at the very end would repeat it."
     message = f"{effect.action}{OUTSIDE_A_STEP}. {problem}"

@@ -19,7 +19,7 @@ from coordq.errors import CoordqError
 from coordq.testing.in_process_worker import InProcessWorker
 from coordq.testing.rehearsal.call_stack import Place, own_packages, shown_path
 from coordq.testing.rehearsal.channel import Channel
-from coordq.testing.rehearsal.effects import cure_for
+from coordq.testing.rehearsal.effects import advice_for
 from coordq.testing.rehearsal.model import Finding
 from coordq.testing.rehearsal.replay import ReplayCheck
 from coordq.testing.rehearsal.run import WatchedRun, definition_of
@@ -107,7 +107,7 @@ def _replay(channel: Channel, target: str, send: Callable[[str, Finding], None])
         # After the replay has reached its end, the effect is in a `finally` block.
         if not run.dry_replay.is_complete:
             problem = "A replay reached this call, and was stopped there"
-            run.report("replay", place, f"{action} outside a step. {problem}. {cure_for(action)}")
+            run.report("replay", place, f"{action} outside a step. {problem}. {advice_for(action)}")
         stop(f"It stopped before the effect at {place}.")
 
     check = ReplayCheck(send)

@@ -94,9 +94,8 @@ class WorkspaceBlock:
         """Stores a value as a step. A replay gets the earlier value instead."""
         # A handler that continues from a checkpoint may have skipped earlier blocks.
         key = f"{key} {self._workspace.run.checkpoints.state_digest_if_read}".strip()
-        return self._ctx.step._with(max_attempts=1, is_record=True, step_summary=RECORD)(
-            key, lambda: value
-        )
+        step = self._ctx.step._with(max_attempts=1, is_record=True, step_summary=RECORD)
+        return step(key, lambda: value)
 
     async def _open(self, stored_path: str) -> None:
         run = self._workspace.run

@@ -45,12 +45,15 @@ class HandOver:
         self._left_steps.add(step)
         try:
             # A closed scope would reject the records of parallel nodes, which would then run again.
-            while not scope.is_closed and not run.sections.are_all_waiting(  # noqa: ASYNC110 - sections end in other threads
-                [*self._left_steps, *run.waits.suspension.blocked]
-            ):
+            while not scope.is_closed and self._has_busy_section():  # noqa: ASYNC110 - sections end in other threads
                 await asyncio.sleep(POLL_S)
         finally:
             # If a timeout has cancelled this step meanwhile, the handler must not act on that.
             if not run.is_stopped:
                 scope.close_for(HandedOver(step.key))
         raise await scope.unwind()
+
+    def _has_busy_section(self) -> bool:
+        """Returns whether a running section has reached neither a wait nor the hand-over."""
+        stopped_calls = [*self._left_steps, *self._run.waits.suspension.blocked]
+        return not self._run.sections.are_all_waiting(stopped_calls)

@@ -182,7 +182,7 @@ class StepLimits:
         self._set_waiting(attempt, is_waiting=True)
         try:
             has_waited = False
-            while not self._leaves_line(step) and not await self._ask(attempt):
+            while not self._is_left_to_later_run(step) and not await self._ask(attempt):
                 has_waited = True
                 await self._wait_for_turn(attempt)
             return has_waited
@@ -269,7 +269,7 @@ class StepLimits:
             self._tick()
         while True:
             attempt.woken.clear()
-            if self._leaves_line(step):
+            if self._is_left_to_later_run(step):
                 return
             if self.must_stop(step):
                 raise asyncio.CancelledError
@@ -279,7 +279,7 @@ class StepLimits:
                 return
             await attempt.woken.wait()
 
-    def _leaves_line(self, step: StepCall) -> bool:
+    def _is_left_to_later_run(self, step: StepCall) -> bool:
         """Returns whether a waiting step is left to a later run."""
         return step.scope.is_closed or self._run.hand_over.applies_to(step)
 
@@ -289,11 +289,8 @@ class StepLimits:
         A step that was called from a thread gets no CancelledError, so waiting steps poll this
         method.
         """
-        outer = step.parent
-        while outer is not None:
-            if outer.is_abandoned:
-                return True
-            outer = outer.parent
+        if step.is_inside_abandoned_step:
+            return True
         return not self._run.cancellation.is_open if step.is_after_stop else self._run.is_stopped
 
     @property
@@ -330,7 +327,7 @@ class StepLimits:
         if clock.monotonic() >= oldest.asked_at + ASK_AGAIN_S:
             oldest.invite()
         for step, attempt in self._waiting.items():
-            if self._leaves_line(step) or self.must_stop(step):
+            if self._is_left_to_later_run(step) or self.must_stop(step):
                 attempt.woken.set()
         # Wake the longest-waiting step, which decides whether to suspend the task.
         self._first().woken.set()

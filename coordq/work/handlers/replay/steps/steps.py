@@ -184,6 +184,12 @@ class StepCall(DurableCall):
             return True
         return self.parent is not None and self.parent.cleans_up()
 
+    @property
+    def is_inside_abandoned_step(self) -> bool:
+        """Whether an enclosing step has ended without a result, as after its timeout."""
+        outer = self.parent
+        return outer is not None and (outer.is_abandoned or outer.is_inside_abandoned_step)
+
     def take_idempotency_key_of(self, key: str) -> None:
         """Gives this step the idempotency key of the first step named `key`.
 
