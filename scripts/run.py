@@ -16,6 +16,7 @@ PROGRAMS: Final = {
     "drill": "chaos.drills.drill",
     "failover": "chaos.drills.failover",
     "failover-loss": "chaos.drills.failover_loss",
+    "overload": "chaos.drills.overload",
     "partition": "chaos.drills.partition",
     "scaling": "chaos.drills.scaling",
     "screenshots": "dashboard.screenshots",

@@ -183,6 +183,14 @@ class Figure:
         return None if self.goal is None else self.value <= self.goal
 
 
+def print_verdicts(figures: Sequence[Figure]) -> bool:
+    """Prints the figures of a drill. Returns whether all have reached their goals."""
+    for figure in figures:
+        verdict = {None: "", True: "ok", False: "FAILED"}[figure.meets_goal]
+        print(f"{figure.name:<46} {figure.value:>5} {verdict}".rstrip())
+    return all(figure.meets_goal is not False for figure in figures)
+
+
 def format_value(value: float) -> str:
     """Formats a figure with its significant digits."""
     if value >= 1000:

@@ -129,7 +129,8 @@ class ChildPool:
         self._deaths = [0] * self.settings.processes
         """For each child index, the number of consecutive deaths within `STABLE_S` of starting."""
         self._consumer_numbers = [0] * self.settings.processes
-        self._confirmed = [0] * self.engine.shards
+        self._confirmed = [(0, 0)] * self.engine.shards
+        """The last arguments of `confirm` for each shard, which a new child needs too."""
         """For each shard, when its last answered heartbeat was sent, in monotonic nanoseconds."""
         self._background = BackgroundTasks(self.on_failure)
         self._restarts = BackgroundTasks(self.on_failure)
@@ -174,8 +175,8 @@ class ChildPool:
             return
         rows = 3 * self.settings.concurrency + SPARE_ROWS
         claim_table = SharedClaimTable.create(rows=rows, shards=self.engine.shards)
-        for shard, moment_ns in enumerate(self._confirmed):
-            claim_table.confirm(shard, moment_ns)
+        for shard, (moment_ns, claim_until_ns) in enumerate(self._confirmed):
+            claim_table.confirm(shard, moment_ns, claim_until_ns)
         claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
         claim_table.put(CounterField.SUSPECT_LOCK, self._suspect_lock)
         child = await self.spawn(
@@ -460,11 +461,11 @@ class ChildPool:
         for turn, child in enumerate(self.children):
             asyncio.get_running_loop().call_later(turn * DUMP_TURN_S, _dump, child)
 
-    def confirm(self, shard: int, moment_ns: int) -> None:
-        """Tells all children that a shard answered the heartbeat that was sent at `moment_ns`."""
-        self._confirmed[shard] = moment_ns
+    def confirm(self, shard: int, moment_ns: int, claim_until_ns: int) -> None:
+        """Tells all children that a shard answered a heartbeat. See `SharedClaimTable.confirm`."""
+        self._confirmed[shard] = (moment_ns, claim_until_ns)
         for child in self.children:
-            child.claim_table.confirm(shard, moment_ns)
+            child.claim_table.confirm(shard, moment_ns, claim_until_ns)
 
     async def wait_until_released(self, timeout_s: float) -> None:
         """Waits until the claims of dead children are released, at most `timeout_s`."""

@@ -15,6 +15,15 @@ A script costs Redis much more than plain commands, so there are three kinds of 
 Keep-alives and checks are called *brief* beats. Their commands must contain expiry times on Redis's
 clock, which the worker estimates from the last full beat or check. The estimate is never ahead of
 Redis, and is behind by at most that call's round-trip time.
+
+An overloaded worker keeps what it holds before it takes more. Otherwise it would lose its leases
+and claim the same tasks again, which would make the next heartbeats late too. Three rules prevent
+that:
+
+- While heartbeats are slow, only an idle child may claim.
+- Each page of claims has its own connection. Redis reads about 16 kB from a connection in each
+  round of its event loop, so a long request would wait through many rounds of other clients' work.
+- Other workers' expired leases are reclaimed in the background, on another connection.
 """
 
 from __future__ import annotations
@@ -30,14 +39,15 @@ from enum import Enum
 from typing import Final
 
 from coordq.base import clock
-from coordq.base.background_tasks import wait_for_event
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait, wait_for_event
+from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.wording import pluralize
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.errors import CoordqError, SchemaMismatch
-from coordq.work.process.redis_outages import OutageLog, last_call
+from coordq.work.process.redis_outages import OutageLog, RefusalBackoff, last_call
 from coordq.work.tasks.calls.heartbeat import (
     HeartbeatReply,
     HeartbeatRequest,
@@ -55,8 +65,6 @@ from coordq.work.worker.shared_claim_table import ClaimRecord
 
 CHUNK: Final = 500
 """The maximum number of claims in one heartbeat call."""
-RECLAIMS_MAX: Final = 125
-"""The maximum number of pages of expired claims that one heartbeat reclaims."""
 RETRY_S: Final = 0.3
 CHECK_EVERY: Final = 3
 """Every third heartbeat also asks Redis when the next lease of any worker expires.
@@ -83,6 +91,11 @@ class _ShardState:
 
     schedule: HeartbeatSchedule
     outage: OutageLog
+    connections: list[DedicatedConnection] = field(default_factory=list)
+    """One connection for each page of claims. Brief beats use the first."""
+    reclaiming: BackgroundTasks = field(default_factory=BackgroundTasks)
+    """Holds the asyncio task that reclaims expired leases, while it runs."""
+    reclaim_refusals: RefusalBackoff = field(default_factory=lambda: RefusalBackoff(_log))
     beat_requested: asyncio.Event = field(default_factory=asyncio.Event)
     sent_info: bytes | None = None
     """The worker's info as Redis has it."""
@@ -94,6 +107,10 @@ class _ShardState:
     """The value of `Heartbeat.incarnation` when the worker registered on the shard, or None."""
     confirmed_ns: int = 0
     """When the last answered beat was sent, on the monotonic clock."""
+    fastest_s: float = math.inf
+    """The duration of the fastest beat, which measures the distance to Redis without its load."""
+    is_overloaded: bool = False
+    """Whether the last answered beat was slow, and had claims to renew."""
     has_expired_leases: bool = False
     lost_claims: set[str] = field(default_factory=set)
     """The claims that the last full beat reported as lost."""
@@ -126,6 +143,13 @@ class Heartbeat:
             for shard in range(self.engine.shards)
         ]
         self._timeout_s = max(1.0, self.settings.lease_s / 3)
+        self._tolerance_s = self._timeout_s / 3
+        """How much longer than the fastest beat a beat may take, before it counts as slow."""
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether slow heartbeats keep the worker from claiming more tasks."""
+        return any(state.is_overloaded for state in self._shards)
 
     @property
     def has_expired_leases(self) -> bool:
@@ -140,34 +164,45 @@ class Heartbeat:
     async def join(self) -> None:
         """Registers the worker on every shard, before the first child claims."""
         for shard in range(self.engine.shards):
-            moment_ns = int(clock.monotonic() * 1e9)
+            began = clock.monotonic()
             async with await self.engine.dedicated(shard) as connection:
-                await self._call(connection, shard, ())
-            self._confirm(shard, moment_ns)
+                await self._report(connection, shard, ())
+            self._confirm(shard, renewed_s=began, began=began, claims=())
 
     async def run(self, shard: int) -> None:
         """Sends heartbeats to one shard until cancelled."""
         state = self._shards[shard]
-        async with await self.engine.dedicated(shard) as connection:
+        try:
             while True:
                 began = clock.monotonic()
-                is_answered = await self._beat(connection, shard)
+                is_answered = await self._beat(shard)
                 pause_s = self.settings.beat_s if is_answered else RETRY_S
-                now = clock.monotonic()
-                left_s = (pause_s + began - now) * random.uniform(0.98, 1.02)
+                due_s = began + pause_s * random.uniform(0.98, 1.02)
+                await state.reclaiming.wait(due_s - clock.monotonic())
                 # If any worker's lease expires before the next heartbeat is due, send the heartbeat
-                # at that moment, because heartbeats also reclaim expired tasks.
-                left_s = min(left_s, state.schedule.expiry_s - now)
+                # at that moment, so that the task is reclaimed at once.
+                left_s = min(due_s, state.schedule.expiry_s) - clock.monotonic()
                 if await wait_for_event(state.beat_requested, max(0.01, left_s)):
                     state.beat_requested.clear()
                     state.schedule.interrupt()
+        finally:
+            await state.reclaiming.close()
+            await self._keep_connections(shard, 0)
 
     def beat_now(self) -> None:
         """Requests an immediate full heartbeat, so that a status change is visible at once."""
         for state in self._shards:
             state.beat_requested.set()
 
-    async def _beat(self, connection: DedicatedConnection, shard: int) -> bool:
+    async def _keep_connections(self, shard: int, count: int) -> None:
+        """Adds or closes connections to a shard, until there are `count`."""
+        connections = self._shards[shard].connections
+        while len(connections) < count:
+            connections.append(await self.engine.dedicated(shard))
+        while len(connections) > count:
+            await connections.pop().close()
+
+    async def _beat(self, shard: int) -> bool:
         """Sends one heartbeat, and returns whether Redis has answered it."""
         state = self._shards[shard]
         claims = [
@@ -176,10 +211,12 @@ class Heartbeat:
             for claim in child.claims()
             if shard_of(claim.member) == shard
         ]
+        pages = list(chunks(claims, CHUNK)) or [[]]  # an idle worker sends one call too
+        await self._keep_connections(shard, len(pages))
         try:
             async with asyncio.timeout(self._timeout_s):
-                if not await self._send_brief_beat(connection, shard, claims):
-                    await self._send_full_beat(connection, shard, claims)
+                if not await self._send_brief_beat(shard, claims):
+                    await self._send_full_beat(shard, pages)
         except SchemaMismatch:
             # Let this error stop the worker. The namespace's layout in Redis has changed, so
             # producers no longer enqueue to the shards that this worker reads.
@@ -191,9 +228,7 @@ class Heartbeat:
         state.outage.answered()
         return True
 
-    async def _send_brief_beat(
-        self, connection: DedicatedConnection, shard: int, claims: Claims
-    ) -> bool:
+    async def _send_brief_beat(self, shard: int, claims: Claims) -> bool:
         """Tries to send a cheap heartbeat, which uses plain Redis commands instead of Lua.
 
         Returns False if the caller must run the full heartbeat script instead.
@@ -217,13 +252,13 @@ class Heartbeat:
             return False
         encoded_info = _encoded(info) if detailed else b""
         changed_info = encoded_info if encoded_info != state.sent_info else b""
-        members = tuple(claim.member for _, claim in claims)
+        members = _members(claims)
         request = HeartbeatRequest(self.worker, members, changed_info, self.settings.lease_ms)
         root = keys.root(self.engine.namespace, shard)
         now_ms = schedule.redis_ms(began)
         lag_s = schedule.lag_s
         commands = brief_heartbeat(root, request, now_ms, detailed=detailed)
-        replies = await connection.attempt(*commands)
+        replies = await state.connections[0].attempt(*commands)
         replied_s = clock.monotonic()
         reply = read_brief_reply(request, replies)
         if not reply.ok:
@@ -240,13 +275,11 @@ class Heartbeat:
         # Tell the children that the leases were renewed `lag_s` earlier than they really were. The
         # new expiry was computed from an estimate of Redis's clock that may be `lag_s` behind, so
         # the leases may end that much sooner.
-        self._confirm(shard, int((began - lag_s) * 1e9))
+        self._confirm(shard, renewed_s=began - lag_s, began=began, claims=claims)
         return True
 
-    async def _send_full_beat(
-        self, connection: DedicatedConnection, shard: int, claims: Claims
-    ) -> None:
-        """Runs the heartbeat script for all claims, in pages.
+    async def _send_full_beat(self, shard: int, pages: Sequence[Claims]) -> None:
+        """Runs the heartbeat script for all pages of claims at once.
 
         The children count every lease from the time when the first page was sent, so they never
         overestimate the time left.
@@ -255,28 +288,42 @@ class Heartbeat:
         schedule = state.schedule
         began = clock.monotonic()
         schedule.expiry_s = math.inf
+        other_pages = zip(state.connections[1:], pages[1:], strict=True)
+        calls = [self._report(state.connections[0], shard, pages[0])]
+        calls += [self._renew(connection, shard, page) for connection, page in other_pages]
+        in_flight = [BackgroundTasks.start_awaited(call) for call in calls]
+        try:
+            replies = await asyncio.gather(*in_flight)
+        finally:
+            await cancel_and_wait(*in_flight)
+        replied_s = clock.monotonic()
         lost: set[str] = set()
-        pages = list(chunks(claims, CHUNK)) or [[]]  # an idle worker sends one call too
-        for chunk in pages:
-            sent_s = clock.monotonic()
-            reply = await self._call(connection, shard, tuple(claim.member for _, claim in chunk))
-            replied_s = clock.monotonic()
-            _stop_handlers(chunk, reply)
+        for page, reply in zip(pages, replies, strict=True):
+            _stop_handlers(page, reply)
             lost.update(reply.lost)
         # Count only newly lost claims. Redis reports a lost claim in every full heartbeat until its
         # handler has stopped.
         self.lost += len(lost - state.lost_claims)
         state.lost_claims = lost
-        self._confirm(shard, int(began * 1e9))
-        schedule.record_full(sent_s=sent_s, received_s=replied_s, now_ms=reply.now_ms)
-        schedule.expiry_s = _expiry(reply.lease_expires_in_ms)
-        if reply.has_expired_leases:
-            await self._reclaim_expired(connection, shard)
+        self._confirm(shard, renewed_s=began, began=began, claims=pages[0])
+        schedule.record_full(sent_s=began, received_s=replied_s, now_ms=replies[0].now_ms)
+        schedule.expiry_s = _expiry(replies[0].lease_expires_in_ms)
+        # Reclaim only after the script, which begins a grace period if Redis was unavailable.
+        if replies[0].has_expired_leases and not state.reclaiming:
+            state.reclaiming.start(self._reclaim_expired(shard))
 
-    async def _call(
-        self, connection: DedicatedConnection, shard: int, members: tuple[str, ...]
+    async def _renew(
+        self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> HeartbeatReply:
-        """Runs the heartbeat script for some claims. The info is sent only if it has changed."""
+        """Runs the heartbeat script for some claims, without the worker's info."""
+        lease_ms = self.settings.lease_ms
+        request = HeartbeatRequest(self.worker, _members(claims), b"", lease_ms, may_join=False)
+        return await connection.run(heartbeat(shard, request))
+
+    async def _report(
+        self, connection: DedicatedConnection, shard: int, claims: Claims
+    ) -> HeartbeatReply:
+        """Runs the heartbeat script for some claims, and sends the info if it has changed."""
         state = self._shards[shard]
         info = self.info()
         encoded_info = _encoded(info)
@@ -284,7 +331,7 @@ class Heartbeat:
         incarnation = self.incarnation
         may_join = state.joined_as != incarnation
         request = HeartbeatRequest(
-            self.worker, members, changed_info, self.settings.lease_ms, may_join=may_join
+            self.worker, _members(claims), changed_info, self.settings.lease_ms, may_join=may_join
         )
         reply = await connection.run(heartbeat(shard, request))
         state.has_expired_leases = reply.has_expired_leases
@@ -317,17 +364,51 @@ class Heartbeat:
         state.joined_as = None
         state.beat_requested.set()
 
-    def _confirm(self, shard: int, moment_ns: int) -> None:
-        self._shards[shard].confirmed_ns = moment_ns
-        self.child_pool.confirm(shard, moment_ns)
+    def _confirm(self, shard: int, *, renewed_s: float, began: float, claims: Claims) -> None:
+        """Tells the children that a beat was answered, and for how long they may claim more tasks.
 
-    async def _reclaim_expired(self, connection: DedicatedConnection, shard: int) -> None:
-        for _ in range(RECLAIMS_MAX):
-            reclaimed = await connection.run(reclaim_expired(shard))
+        Args:
+            renewed_s: The moment from which the renewed leases count.
+            began: When the beat was sent.
+        """
+        state = self._shards[shard]
+        now = clock.monotonic()
+        took_s = now - began
+        state.fastest_s = min(state.fastest_s, took_s)
+        allowed_s = state.fastest_s + self._tolerance_s
+        is_slow = took_s > allowed_s
+        # With a deadline, the children also stop claiming while a slow beat is still unanswered.
+        next_beat_s = max(now, began + self.settings.beat_s)
+        claim_until_s = 0.0 if is_slow else next_beat_s + allowed_s
+        state.confirmed_ns = int(renewed_s * 1e9)
+        self.child_pool.confirm(shard, state.confirmed_ns, int(claim_until_s * 1e9))
+
+        is_overloaded = is_slow and bool(claims)
+        if is_overloaded and not state.is_overloaded:
+            _log.warning(
+                "overloaded: a heartbeat to shard %d took %s. Running tasks continue, "
+                "but no more are claimed until heartbeats are fast again",
+                shard,
+                format_duration(took_s * 1000),
+            )
+        elif state.is_overloaded and not is_overloaded:
+            _log.info("tasks are claimed from shard %d again", shard)
+        state.is_overloaded = is_overloaded
+
+    async def _reclaim_expired(self, shard: int) -> None:
+        """Reclaims the expired leases of any worker, page by page."""
+        state = self._shards[shard]
+        while True:
+            try:
+                reclaimed = await self.engine.run(reclaim_expired(shard))
+            except CoordqError as error:
+                await state.reclaim_refusals.pause("reclaiming", error)
+                return
+            state.reclaim_refusals.reset()
             if reclaimed.count:
                 claims = pluralize(reclaimed.count, "claim")
                 _log.warning("reclaimed %s whose lease had expired", claims)
-            self._shards[shard].schedule.expiry_s = _expiry(reclaimed.lease_expires_in_ms)
+            state.schedule.expiry_s = _expiry(reclaimed.lease_expires_in_ms)
             if reclaimed.count < SMALL_PAGE:
                 return
 
@@ -346,6 +427,10 @@ def _expiry(expires_in_ms: int | None) -> float:
     if expires_in_ms is None:
         return math.inf
     return clock.monotonic() + max(0, expires_in_ms) / 1000 + random.uniform(0.02, 0.2)
+
+
+def _members(claims: Claims) -> tuple[str, ...]:
+    return tuple(claim.member for _, claim in claims)
 
 
 def _encoded(info: WorkerInfo) -> bytes:

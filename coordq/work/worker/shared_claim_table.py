@@ -9,9 +9,9 @@ The file has three parts:
 
 1. The header consists of 64-bit words. It holds the fields in `CounterField`, the histograms and
    the per-agent counters.
-2. Each shard has two timestamps, in monotonic nanoseconds. One is when the parent sent the last
-   heartbeat that the shard answered. The other is when the visibility timeouts of the child's
-   messages were last extended.
+2. Each shard has three timestamps, in monotonic nanoseconds: when the parent sent the last
+   heartbeat that the shard answered, when the visibility timeouts of the child's messages were last
+   extended, and until when a busy child may claim more tasks.
 3. Each claim has a 64-byte row. It holds a checksum, the deadline, the `ClaimPhase`, the length of
    the claim key, and the key itself ("id|fence").
 
@@ -158,7 +158,7 @@ class SharedClaimTable:
         ValueError: If the file is not a claim table.
     """
 
-    __slots__ = ("_map", "_rows_at", "_words", "fd", "rows", "shards")
+    __slots__ = ("_decoded", "_map", "_rows_at", "_words", "fd", "rows", "shards")
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -169,6 +169,8 @@ class SharedClaimTable:
         self.rows: int = self._words[CounterField.ROWS]
         self.shards: int = self._words[CounterField.SHARDS]
         self._rows_at = _rows_at(self.shards)
+        self._decoded: dict[int, tuple[bytes, ClaimRecord | None]] = {}
+        """The last content of each row, since every heartbeat reads thousands of unchanged rows."""
 
     @classmethod
     def create(cls, *, rows: int, shards: int) -> SharedClaimTable:
@@ -214,9 +216,19 @@ class SharedClaimTable:
         """Returns for how many seconds the parent has had no answer from a shard."""
         return clock.monotonic() - self.confirmed_ns(shard) / 1e9
 
-    def confirm(self, shard: int, moment_ns: int) -> None:
-        """Records that a shard has answered the parent's heartbeat, sent at `moment_ns`."""
+    def confirm(self, shard: int, moment_ns: int, claim_until_ns: int) -> None:
+        """Records that a shard has answered the parent's heartbeat, sent at `moment_ns`.
+
+        Args:
+            claim_until_ns: When the answer to the next heartbeat will be late; 0 if this one was.
+        """
         self._words[_HEAD_WORDS + shard] = moment_ns
+        self._words[_HEAD_WORDS + 2 * self.shards + shard] = claim_until_ns
+
+    def is_heartbeat_slow(self, shard: int) -> bool:
+        """Returns whether a shard was late in answering the last heartbeat, or is late now."""
+        claim_until_ns = self._words[_HEAD_WORDS + 2 * self.shards + shard]
+        return clock.monotonic() > claim_until_ns / 1e9
 
     def extended_s(self, shard: int) -> float:
         """Returns when the visibility timeouts of the child's messages were last extended.
@@ -264,9 +276,14 @@ class SharedClaimTable:
             raw = self._map[offset : offset + ROW_SIZE]
             if raw == _EMPTY:
                 return None
+            known_raw, record = self._decoded.get(row, (_EMPTY, None))
+            if raw == known_raw:
+                return record
             (checksum,) = _CHECK.unpack_from(raw)
             if checksum == crc32(raw[_CHECK.size :]):
-                return _decode(row, raw)
+                record = _decode(row, raw)
+                self._decoded[row] = (raw, record)
+                return record
         return None
 
     def claims(self) -> list[ClaimRecord]:
@@ -296,7 +313,7 @@ def _decode(row: int, raw: bytes) -> ClaimRecord | None:
 
 def _rows_at(shards: int) -> int:
     """Returns the first row's offset: the header size, rounded up to a multiple of ROW_SIZE."""
-    words = _HEAD_WORDS + 2 * shards
+    words = _HEAD_WORDS + 3 * shards
     return math.ceil(words * _WORD_BYTES / ROW_SIZE) * ROW_SIZE
 
 

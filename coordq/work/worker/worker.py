@@ -605,6 +605,8 @@ class Worker:
             return "draining"
         if any(child.stalled for child in self._child_pool.children):
             return "stalled"
+        if self._heartbeat.is_overloaded:
+            return "overloaded"
         return "running"
 
     def _info(self) -> WorkerInfo:

@@ -25,7 +25,7 @@ from typing import Final
 import coordq
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.report import Figure
+from benchmarks.report import Figure, print_verdicts
 from chaos.drills.agent_deploys import NO_HAND_OVER, run_agents
 from chaos.planted_bugs import PlantedBug, copy_code
 from coordq.base import clock
@@ -340,8 +340,5 @@ def main() -> int:
         processes.kill_all()
         if options.agents:
             figures += run_agents(client, server.url, processes, options.agents)
-    for figure in figures:
-        verdict = {None: "", True: "ok", False: "FAILED"}[figure.meets_goal]
-        print(f"{figure.name:<36} {figure.value:>5} {verdict}".rstrip())
-    has_failed = any(figure.meets_goal is False for figure in figures)
-    return 0 if has_finished and not has_failed else 1
+    has_passed = print_verdicts(figures)
+    return 0 if has_passed and has_finished else 1

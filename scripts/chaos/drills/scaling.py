@@ -22,7 +22,7 @@ from typing import Any, Final
 import coordq
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.report import Figure
+from benchmarks.report import Figure, print_verdicts
 from chaos.planted_bugs import PlantedBug, copy_code
 from chaos.system import process_tree
 from coordq.base import clock
@@ -320,7 +320,5 @@ def main() -> int:
                 print(f"{log.name}:\n{log.read_text()[-2000:]}")
             has_timed_out = True  # the figures may show why, such as a task that has moved
         figures = drill.figures()
-    for figure in figures:
-        verdict = {None: "", True: "ok", False: "FAILED"}[figure.meets_goal]
-        print(f"{figure.name:<46} {figure.value:>4} {verdict}".rstrip())
-    return 1 if has_timed_out or any(figure.meets_goal is False for figure in figures) else 0
+    has_passed = print_verdicts(figures)
+    return 0 if has_passed and not has_timed_out else 1

@@ -54,7 +54,7 @@ def table() -> Iterator[SharedClaimTable]:
 def test_parent_reads_the_counters_of_a_child(table: SharedClaimTable) -> None:
     """Rows belong to agents by name; rows and shards stay unchanged."""
     counters = AgentCounterTable([("ada", ["praise", "scold"]), ("bob", ["wait"])])
-    table.confirm(2, 5)
+    table.confirm(2, 5, 6)
     counters["praise"].succeeded += 2
     counters["scold"].failed += 1
     counters["scold"].worked_s += 1.5

@@ -138,9 +138,10 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 def test_each_shard_is_confirmed_separately(table: SharedClaimTable) -> None:
     """One unreachable shard must not affect the others."""
-    table.confirm(1, 123)
+    table.confirm(1, 123, 2**63)
 
     assert [table.confirmed_ns(shard) for shard in range(2)] == [0, 123]
+    assert [table.is_heartbeat_slow(shard) for shard in range(2)] == [True, False]
 
 
 def test_other_files_are_refused(tmp_path_factory: pytest.TempPathFactory) -> None:

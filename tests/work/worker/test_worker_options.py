@@ -148,11 +148,11 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
         async with await open_async_engine(sharded_url) as engine:
             pool = child_pool_of(engine, settings, spawn=partial(ChildThread.start, [holder]))
             for shard in range(engine.shards):
-                pool.confirm(shard, far_future_ns)
+                pool.confirm(shard, far_future_ns, far_future_ns)
             await pool.start()
             await wait_until_async(lambda: len(started) == 2)
 
-            pool.confirm(1, 0)
+            pool.confirm(1, 0, 0)
             await wait_until_async(lambda: cut_off.describe().state == "ready")
             later = hold.options(id=new_id(0)).enqueue(client)
             await wait_until_async(lambda: later.id in started)

@@ -263,9 +263,11 @@ class TaskConsumer:
         """Returns whether tasks may be claimed from the shard now.
 
         Claiming is not allowed while the child is starting or draining, or if the shard has not
-        answered a heartbeat for half a lease.
+        answered a heartbeat for half a lease. While heartbeats are slow, only an idle child claims.
         """
         if not self._context.options_applied[self.shard].is_set():
+            return False
+        if self._slots.in_use and self._context.claim_table.is_heartbeat_slow(self.shard):
             return False
         return self._open and consumer_rules.is_lease_fresh(
             unconfirmed_s=self._context.claim_table.unconfirmed_s(self.shard),
