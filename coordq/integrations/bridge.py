@@ -44,10 +44,11 @@ from coordq.work.tasks.control_exceptions import Suspended
 
 T = TypeVar("T")
 AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
-POLL_S: Final = 0.05
-"""How often a step on another event loop checks whether its task has to stop."""
-BLOCKING_POLL_S: Final = 0.5
-"""How often a sync model call checks that. It has to end before the worker calls it stuck."""
+POLL_S: Final = 0.5
+"""How often a sync model call, or a step on another event loop, checks whether it has to stop.
+
+Every agent pays for these checks, but the call has to end before the worker calls it stuck.
+"""
 UNWIND_S: Final = 1.0
 """How long a suspension may take to leave an event loop, before that loop's tasks are cancelled."""
 
@@ -97,7 +98,7 @@ def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
         while True:
             _raise_if_stopped(ctx)
             try:
-                item = queue.get(timeout=BLOCKING_POLL_S)
+                item = queue.get(timeout=POLL_S)
             except Empty:
                 continue
             if isinstance(item, StopIteration):

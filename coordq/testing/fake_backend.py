@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import contextvars
 import copy
+import math
 import threading
 import weakref
 from collections import Counter
@@ -122,6 +123,9 @@ class FakeBackend:
 
     def extend_timeout(self, claim: Claim, seconds: float, /) -> None:
         pass
+
+    def seconds_left(self, claim: Claim, /) -> float:
+        return math.inf
 
     async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Does nothing, since a FakeContext has no budget."""

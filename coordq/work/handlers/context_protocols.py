@@ -66,6 +66,9 @@ class ContextBackendProtocol(Protocol):
     def extend_timeout(self, claim: Claim, seconds: float, /) -> None:
         """Extends the run's timeout by the time that its steps have waited for limits."""
 
+    def seconds_left(self, claim: Claim, /) -> float:
+        """Returns the time until the run's timeout, or infinity if the run has no timeout."""
+
     async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
 

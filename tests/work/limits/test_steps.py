@@ -442,6 +442,18 @@ def test_a_wait_inside_a_step_repeats_nothing_and_counts_for_no_timeout(client: 
     assert called.count("tool") == 4
 
 
+def test_a_long_wait_does_not_use_up_a_short_timeout(client: Client) -> None:
+    """The pause between two checks of the wait would grow beyond these timeouts."""
+    client.limits.pause("api")
+    client.tasks.enqueue("nested", {"outer": {}}, timeout=0.4, max_attempts=1)
+    client.tasks.enqueue("nested", {"outer": {"timeout": 0.4, "max_attempts": 1}}, max_attempts=1)
+
+    client.tasks.enqueue("plain", {"name": "other"}, delay=6).result(60)
+
+    assert client.limits.get("api").waiting == 2
+    client.limits.resume("api")
+
+
 def test_a_timeout_of_the_handler_ends_the_wait(client: Client) -> None:
     """The run is not parked, where that timer could not fire."""
     client.limits.pause("api")

@@ -70,6 +70,11 @@ PARKED_MAX_S: Final = 3600.0
 The task then runs again to repeat the request. That costs a replay, which is why the time is long.
 """
 TICK_S: Final = 0.05
+TICK_MAX_S: Final = 0.5
+"""The longest pause between two checks of a run's waiting steps.
+
+The pause starts at `TICK_S` and grows during a wait, since a process may have thousands of waits.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -153,7 +158,10 @@ class StepLimits:
         self._counted_until = 0.0
         self._progress_at = 0.0
         """When a step last released its permit while other steps were waiting."""
-        self._is_ticking = False
+        self._changed_at = 0.0
+        """When a step last began or ended its wait."""
+        self._next_tick: asyncio.TimerHandle | None = None
+        self._pause_s = TICK_S
         self._is_cached = False
         self._lends_slot = False
         self._lent_thread = ExitStack()
@@ -265,7 +273,7 @@ class StepLimits:
 
     async def _wait_for_turn(self, attempt: LimitedAttempt) -> None:
         step = attempt.step
-        if not self._is_ticking:
+        if self._next_tick is None:
             self._tick()
         while True:
             attempt.woken.clear()
@@ -305,6 +313,11 @@ class StepLimits:
 
     def _set_waiting(self, attempt: LimitedAttempt, *, is_waiting: bool) -> None:
         self._extend_timeouts()
+        # End a long pause, which may not suit a new step's wait or the timeouts around that step.
+        if self._next_tick is not None and self._pause_s > TICK_S:
+            self._next_tick.cancel()
+            self._tick_after(TICK_S)
+        self._changed_at = clock.monotonic()
         scope = attempt.step.scope
         if is_waiting:
             self._waiting[attempt.step] = attempt
@@ -316,10 +329,10 @@ class StepLimits:
 
     def _tick(self) -> None:
         """Periodically wakes the waiting steps that need to act, until no step is waiting."""
-        self._is_ticking = self.has_waiting and not self._is_cached
-        if not self._is_ticking:
+        if not self.has_waiting or self._is_cached:
+            self._next_tick = None
             return
-        asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._tick_after(self._next_pause_s())
         self._extend_timeouts()
         # Repeat at most one permit request per tick, or thousands of parallel steps would flood
         # Redis.
@@ -331,6 +344,20 @@ class StepLimits:
                 attempt.woken.set()
         # Wake the longest-waiting step, which decides whether to suspend the task.
         self._first().woken.set()
+
+    def _tick_after(self, pause_s: float) -> None:
+        self._pause_s = pause_s
+        self._next_tick = asyncio.get_running_loop().call_later(pause_s, self._tick)
+
+    def _next_pause_s(self) -> float:
+        run = self._run
+        now = asyncio.get_running_loop().time()
+        deadlines = (timeout.when() for timeout in run.steps.timeouts.values())
+        steps_left_s = [deadline - now for deadline in deadlines if deadline is not None]
+        left_s = min([run.backend.seconds_left(run.claim), *steps_left_s])
+        waited_s = clock.monotonic() - self._changed_at
+        # Only a tick extends the timeouts, so it has to come before the first of them.
+        return max(TICK_S, min(TICK_MAX_S, waited_s / 10, left_s / 2))
 
     def _only_waits(self, scope: Scope) -> bool:
         """Returns whether a handler or step is doing nothing but waiting for step limits."""
@@ -344,7 +371,7 @@ class StepLimits:
         run = self._run
         now = clock.monotonic()
         waited_s, self._counted_until = now - self._counted_until, now
-        if not self._is_ticking:
+        if self._next_tick is None:
             return
         if self._only_waits(run.scope):
             run.backend.extend_timeout(run.claim, waited_s)

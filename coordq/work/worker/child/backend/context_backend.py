@@ -107,6 +107,7 @@ class ContextBackend:
     def __init__(self, engine: Callable[[], AsyncEngine], executor: Executor) -> None:
         self.note_journal_read: Callable[[], None] = lambda: executor.on_journal_read()  # noqa: PLW0108 - it is set later
         self.extend_timeout = executor.extend_timeout
+        self.seconds_left = executor.seconds_left
         self.may_cache = executor.may_cache
         self.wait_in_cache = executor.wait_in_cache
         self.run_in_thread = executor.threads.call

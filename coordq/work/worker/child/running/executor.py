@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import sys
 import threading
@@ -256,6 +257,13 @@ class Executor:
         if run is not None and run.timeout_ms:
             run.extend_timeout(seconds)
             self.on_extended_timeout(seconds)
+
+    def seconds_left(self, claim: CurrentClaim) -> float:
+        """Returns the time until a run's timeout, or infinity if the run has no timeout."""
+        run = self._running.get(claim.key)
+        if run is None or run.ctx is None or run.ctx.deadline is None:
+            return math.inf
+        return run.ctx.deadline - clock.monotonic()
 
     def _on_wait_for_memory(self, claim: CurrentClaim, seconds: float) -> bool:
         """Extends a run's timeouts while Redis is full. Returns False if the run must stop."""
