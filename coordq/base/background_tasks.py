@@ -7,6 +7,7 @@
 | Essential work that cannot restart | `start`, with `on_error` | The callback ends the process. |
 | A task that the caller awaits | `start_awaited` | The error is raised in the caller. |
 | A thread | `start_thread` | The error is logged. |
+| A blocking call that is awaited | `call_in_own_thread` | The error is raised in the caller. |
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -105,6 +107,23 @@ class BackgroundTasks:
         """Cancels this group's asyncio tasks, and waits until they have ended."""
         self.cancel()
         await self.wait()
+
+
+def call_in_own_thread(
+    function: Callable[..., T], /, *args: Any, **kwargs: Any
+) -> asyncio.Future[T]:
+    """Like `asyncio.to_thread`, but never waits in a pool that the application may have filled."""
+    future: Future[T] = Future()
+
+    def call() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+    BackgroundTasks.start_thread(copy_context().run, call, name="coordq-call")
+    return asyncio.wrap_future(future)
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:

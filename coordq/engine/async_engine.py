@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from coordq.base import clock
-from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread, cancel_and_wait
 from coordq.engine import connect_errors, fake
 from coordq.engine.async_pool import HEARTBEATS, PipelinedConnection, Purpose, ShardPool, ShardPools
 from coordq.engine.async_socket import AsyncSocketConnection
@@ -177,7 +177,7 @@ class AsyncEngine(AsyncAbstractEngine):
         try:
             if self._locator is None:
                 began = clock.monotonic()
-                self._locator = await asyncio.to_thread(make_locator, self.address, deadline)
+                self._locator = await call_in_own_thread(make_locator, self.address, deadline)
                 # Extend the deadline by the time taken above, which may include starting an
                 # embedded Redis server.
                 deadline.postpone(clock.monotonic() - began)
@@ -197,7 +197,7 @@ class AsyncEngine(AsyncAbstractEngine):
         if isinstance(locator, StaticLocator):
             endpoint = locator.locate(shard)
         else:
-            endpoint = await asyncio.to_thread(
+            endpoint = await call_in_own_thread(
                 locator.locate, shard, refresh=shard in self._outdated, deadline=deadline
             )
         pool = self._pools.get()[shard]
@@ -210,7 +210,7 @@ class AsyncEngine(AsyncAbstractEngine):
         """Returns the error for a failed connection, with a diagnosis if time allows."""
         try:
             with helper_timeout(deadline):
-                return await asyncio.to_thread(
+                return await call_in_own_thread(
                     connect_errors.explain, error, endpoint, self.address, deadline
                 )
         except TimeoutError:
@@ -220,7 +220,7 @@ class AsyncEngine(AsyncAbstractEngine):
         """Returns the options of a new connection, with the credentials that are valid now."""
         options = dict(endpoint.options)
         if provider := options.pop("credential_provider", None):
-            login = await asyncio.to_thread(provider.get_credentials)
+            login = await call_in_own_thread(provider.get_credentials)
             # The login is (password,) or (username, password).
             options |= zip(("password", "username"), reversed(login), strict=False)
         with_login = Endpoint(endpoint.kind, options)
@@ -237,7 +237,7 @@ class AsyncEngine(AsyncAbstractEngine):
             return
         if locator.must_ask:
             with helper_timeout(deadline):
-                replaced = await asyncio.to_thread(locator.replaced, connection.endpoint, deadline)
+                replaced = await call_in_own_thread(locator.replaced, connection.endpoint, deadline)
         else:
             replaced = locator.replaced(connection.endpoint, deadline)
         if replaced:
@@ -250,7 +250,7 @@ class AsyncEngine(AsyncAbstractEngine):
         self._closed = True
         await self._pools.close()
         if self._locator is not None:
-            await asyncio.to_thread(self._locator.close)
+            await call_in_own_thread(self._locator.close)
 
 
 class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
-from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLocal
 from coordq.engine.sync_concurrency import result_of
@@ -40,17 +40,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Future[R]:
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
-        future: Future[R] = Future()
-
-        def call() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(func(*args))
-                except BaseException as error:  # noqa: BLE001 - the caller gets it
-                    future.set_exception(error)
-
-        BackgroundTasks.start_thread(call, name="coordq-call")
-        return asyncio.wrap_future(future, loop=self)
+        return call_in_own_thread(func, *args)
 
 
 _hidden: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()

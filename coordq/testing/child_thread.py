@@ -47,7 +47,8 @@ class ChildThread(ChildProcess):
                 with closing(table), child_socket, asyncio.Runner() as runner:
                     start = ChildStart(child.name, child_socket, table, settings)
                     main = _ThreadMain(start, LoadedApplication(agents, settings), template=None)
-                    code = run_until_done(runner.get_loop(), main.run(child_socket))
+                    work = main.run(child_socket)
+                    code = run_until_done(runner.get_loop(), work, threads=settings.pool_size)
             finally:
                 child._exited(code)
 

@@ -45,7 +45,7 @@ class WorkerSettings:
     concurrency: int = 16
     """The number of tasks that each child runs at once. Use 1 or 2 for CPU-bound handlers."""
     threads: int = 0
-    """The number of sync handlers that each child runs at once. 0 means `concurrency`."""
+    """The size of each child's pools for sync handlers and `to_thread`. 0 means `concurrency`."""
     max_cached_runs: int = 200
     """How many waiting runs a child keeps in memory; with 0, each wait is followed by a replay."""
     queues: WeightedQueues = ()
@@ -158,6 +158,11 @@ class WorkerSettings:
             raise InvalidOption(
                 "Nothing to run: name a file, a folder or a module.", option="targets"
             )
+
+    @property
+    def pool_size(self) -> int:
+        """The size of each child's pools of threads."""
+        return self.threads or self.concurrency
 
     @property
     def lease_ms(self) -> int:

@@ -43,7 +43,14 @@ from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.queues.worker_info import WorkerInfo
 from coordq.work.tasks.workspaces.services import sweep_workspaces
-from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
+from coordq.work.worker import (
+    agent_counters,
+    flow_cleanup,
+    open_files,
+    plan_cleanup,
+    reload,
+    remote_commands,
+)
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child.reporting.time_accounting import trimmed
 from coordq.work.worker.child_pool import ChildPool, SpawnChild
@@ -728,6 +735,7 @@ def run_until_stopped(settings: WorkerSettings) -> int:
         check_settings(settings)
     name = unique_name(settings.name, default="worker")
     logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
+    open_files.raise_limit(settings.concurrency)
     while True:
         worker = Worker(settings, name=name)
         code = run_main(worker.run())

@@ -96,7 +96,7 @@ def drain_option(default: str) -> Callable[[Function], Function]:
 @click.command("worker", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
-@option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)
+@option("--threads", "Threads for blocking code. Default: --concurrency.", type=int, default=0)
 @option(
     "--queues -q",
     "Queues in strict order (a,b), or with weights (a:3,b:1). By default, all queues that the "

@@ -277,7 +277,7 @@ class ChildMain:
             agents,
             reporter=self._reporter,
             provider=self._clients.get,
-            threads=settings.threads or settings.concurrency,
+            threads=settings.pool_size,
             result_max=VALUE_MAX if has_store(engine.address) else PAYLOAD_MAX,
             isolation=Isolation(
                 settings.targets,
@@ -973,7 +973,8 @@ def run_child(
     with main_runner(_loop_factory()) as runner:
         code = 1
         try:
-            code = run_until_done(runner.get_loop(), child.run(start.socket))
+            work = child.run(start.socket)
+            code = run_until_done(runner.get_loop(), work, threads=settings.pool_size)
         finally:
             force_exit_later(code)
         return code

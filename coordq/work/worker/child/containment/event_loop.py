@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
-from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.handler_state import current_workspace
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
 
@@ -18,14 +19,23 @@ DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The number of threads in asyncio's own default executor."""
 
 
-def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+def run_until_done(
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], *, threads: int = 0
+) -> T:
     """Runs the loop until `work` has ended; returns its result, or raises its error.
 
     asyncio stops a loop when any task raises SystemExit or KeyboardInterrupt. This function
     restarts the loop in that case, and after `loop.stop()`, so that the error reaches the handler
     that awaits the task.
+
+    Args:
+        threads: How many threads the default executor gets, besides asyncio's usual number.
     """
-    loop.set_default_executor(_DefaultExecutor(loop))
+    loop.set_default_executor(_DefaultExecutor(loop, DEFAULT_THREADS + threads))
+    # asyncio looks up host names in that executor, so tasks that fill it would keep the worker from
+    # connecting to Redis. uvloop has other threads for lookups.
+    if isinstance(loop, asyncio.BaseEventLoop):
+        loop.getaddrinfo = _look_up_host  # type: ignore[method-assign]
     main_task: asyncio.Future[T] | None = None
 
     def start() -> None:
@@ -40,20 +50,24 @@ def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]
     return main_task.result()
 
 
+async def _look_up_host(*args: Any, **kwargs: Any) -> Any:
+    return await call_in_own_thread(socket.getaddrinfo, *args, **kwargs)
+
+
 class _DefaultExecutor(ThreadPoolExecutor):
     """The executor for `asyncio.to_thread`, in which abandoned calls do not use up threads.
 
     With the standard executor, calls left behind by a few timed-out handlers could occupy all
-    threads. The worker could then not connect to Redis, because DNS lookups use this executor too.
+    threads.
 
     It subclasses ThreadPoolExecutor only because asyncio requires that. Calls run in a
     `ThreadPool`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, threads: int) -> None:
         super().__init__()
         self._loop = loop
-        self._pool = ThreadPool(DEFAULT_THREADS)
+        self._pool = ThreadPool(threads)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
         super().shutdown(wait, cancel_futures=cancel_futures)

@@ -37,6 +37,8 @@ STUCK_AFTER_S: Final = 3.0
 NOTICE_S: Final = 1.0
 """How long a stopped run's thread has to return before the run's subprocesses are terminated."""
 POLL_S: Final = 0.01
+ANYIO_THREADS: Final = 40
+"""AnyIO's default limit of threads, which applies to Pydantic AI's sync tools, for example."""
 
 _current: Final[ContextVar[RunThreads | None]] = ContextVar("coordq_threads", default=None)
 _log: Final = logging.getLogger("coordq.worker")
@@ -216,12 +218,15 @@ class RunThreads:
     async def call_with_anyio(
         self, run_sync: Callable[..., Awaitable[Any]], func: Any, *args: Any, **options: Any
     ) -> Any:
-        """Tracks a call of `anyio.to_thread.run_sync`."""
+        """Tracks a call of `anyio.to_thread.run_sync`, and lets AnyIO use enough threads."""
         run = self._current_run()
         # Track only calls from async handlers. In a sync handler, AnyIO does not run on the
         # worker's event loop.
         if run is None or not run.handler.is_async:
             return await run_sync(func, *args, **options)
+        limiter = sys.modules["anyio.to_thread"].current_default_thread_limiter()
+        if limiter.total_tokens == ANYIO_THREADS:  # The application has not chosen a number.
+            limiter.total_tokens = max(ANYIO_THREADS, self._pool.limit)
         call = self._new_call(run, run_sync)
         call.future = asyncio.get_running_loop().create_future()
         try:
