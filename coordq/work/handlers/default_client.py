@@ -9,18 +9,22 @@ from __future__ import annotations
 
 import sys
 from contextvars import ContextVar
+from copy import copy
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import coordq
 from coordq.base import features, inline, settings
+from coordq.base.process_local import ProcessLock
 from coordq.engine.redis_url import parse
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, RedisUnreachable
 
 if TYPE_CHECKING:
     from pydantic import AnyUrl
 
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
+    from coordq.engine.async_concurrency import AsyncSingleFlight
     from coordq.work.handlers.context import ClientProvider
 
 worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
@@ -46,8 +50,12 @@ _sync_clients: Final[dict[None, Client]] = {}
 _async_clients: Final[dict[None, AsyncClient]] = {}
 """The default async client, stored under the key None.
 
-This is a dict so that `setdefault` can give the same client to callers that race to create it.
+This is a dict so that `setdefault` can give the same client to event loops that race to create it.
 """
+_connecting: Final = ProcessLock(reentrant=True)
+"""Held while the default sync client connects. A log handler may enqueue a task meanwhile."""
+_last_outage: RedisUnreachable | None = None
+"""Why the default sync client last failed to connect."""
 
 
 def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) -> None:
@@ -129,12 +137,28 @@ def get_client() -> Client:
     if runner := _inline_runner():
         return cast("Client", runner.client)
     if not _sync_clients:
-        options = _connect_options()
-        client = coordq.connect(**options)
-        client.engine.uses_default_url = _uses_default_url(options)
-        if _sync_clients.setdefault(None, client) is not client:
-            client.close()
+        _open_client()
     return _sync_clients[None]
+
+
+def _open_client() -> None:
+    """Connects the default client. Threads that call this meanwhile share the outcome."""
+    global _last_outage  # noqa: PLW0603
+    earlier_outage = _last_outage
+    options = _connect_options()
+    with _connecting:
+        if _sync_clients:
+            return
+        # Otherwise the waiting threads would time out one after another.
+        if _last_outage is not None and _last_outage is not earlier_outage:
+            raise copy(_last_outage)
+        try:
+            client = coordq.connect(**options)
+        except RedisUnreachable as error:
+            _last_outage = copy(error)
+            raise
+        client.engine.uses_default_url = _uses_default_url(options)
+        _sync_clients[None] = client
 
 
 async def get_async_client() -> AsyncClient:
@@ -150,12 +174,23 @@ async def get_async_client() -> AsyncClient:
     if runner := _inline_runner():
         return cast("AsyncClient", runner.async_client)
     if not _async_clients:
-        options = _connect_options()
-        client = await coordq.connect_async(**options)
-        client.engine.uses_default_url = _uses_default_url(options)
-        if _async_clients.setdefault(None, client) is not client:
-            await client.close()
+        await _async_openings().run(None, _open_async_client)
     return _async_clients[None]
+
+
+@cache
+def _async_openings() -> AsyncSingleFlight:
+    with features.loading:  # A sync program does not import asyncio.
+        from coordq.engine.async_concurrency import AsyncSingleFlight
+    return AsyncSingleFlight()
+
+
+async def _open_async_client() -> None:
+    options = _connect_options()
+    client = await coordq.connect_async(**options)
+    client.engine.uses_default_url = _uses_default_url(options)
+    if _async_clients.setdefault(None, client) is not client:
+        await client.close()
 
 
 def forget_clients() -> None:
