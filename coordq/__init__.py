@@ -118,6 +118,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.waits.waits import Approval as Approval
     from coordq.work.handlers.replay.waits.waits import Winner as Winner
     from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
+    from coordq.work.handlers.task_function import TaskFunction as TaskFunction
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
     from coordq.work.process.logs import task_log_fields as task_log_fields
@@ -242,6 +243,7 @@ _MODULE_OF = {
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
     "Task": "coordq.work.tasks.model",
+    "TaskFunction": "coordq.work.handlers.task_function",
     "TaskHandle": "coordq.work._sync.api",
     "TaskLogFilter": "coordq.work.process.logs",
     "TaskDefinition": "coordq.work.tasks.catalog.model",

@@ -198,7 +198,11 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
 
 
 class TaskFunction(Generic[P, R]):
-    """A function that is a task: enqueue it, or call it as a plain function."""
+    """A function that is a task: enqueue it, or call it as a plain function.
+
+    `@agent.task` creates these objects. In a type hint, `TaskFunction[[str], int]` is a task that
+    is enqueued with a string and returns an integer, and `TaskFunction[..., Any]` is any task.
+    """
 
     __name__: str
     __qualname__: str

@@ -15,8 +15,9 @@ ROOT = Path(__file__).parents[3]
 PROGRAM = """
 # pyright: strict
 from datetime import timedelta
-from typing import Annotated, assert_type
+from typing import Annotated, Any, assert_type
 from coordq import INJECTED, Agent, AsyncClient, Client, Context, Depends, Flow, SyncContext, Task
+from coordq import TaskFunction
 from coordq.testing import FakeContext
 
 class Pool: ...
@@ -78,6 +79,10 @@ agent.task(timeout=[30])  # wrong
 agent.task(priority="urgent")  # wrong
 agent.task(capabilities="http")  # wrong
 agent.task(at=0)  # wrong
+
+by_url: TaskFunction[[str], int] = save
+by_number: TaskFunction[[int], int] = save  # wrong
+any_task: TaskFunction[..., Any] = crawl
 
 def produce(client: Client) -> None:
     handle = save.enqueue(client, "u")

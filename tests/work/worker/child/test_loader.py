@@ -285,7 +285,7 @@ def test_invalid_agent_is_reported_with_its_line(folder: Path) -> None:
         ("missing_module", "no file, folder or module"),
         ("missing_module.inner:agent", "no file, folder or module"),
         ("json.missing", "ModuleNotFoundError"),
-        ("json", "defines no agent"),
+        ("json", "or import your agent there"),
         ("", "no such file"),
         ("a b", "no such file"),
         ("json:not an object", "cannot be the name of an object"),

@@ -292,7 +292,7 @@ def _agents_of(target: _Target) -> list[Agent]:
         if not agents:
             raise _load_error(target.text, "no app in INSTALLED_APPS has a tasks.py with an agent")
     if not agents:
-        cause = "it defines no agent (agent = Agent('name'))"
+        cause = "it defines no agent (write agent = Agent('name'), or import your agent there)"
         raise _load_error(target.text, cause + _files_hint(target))
     handlers = [handler for agent in agents for handler in handlers_and_listeners(agent)]
     if not handlers:
