@@ -179,8 +179,12 @@ class FLAG:
     """The task has reported its actual spending, which replaces its estimated `cost` in quotas."""
     HAS_BUDGET: Final = "w"
     """The task's budget and spending are tracked in the key `budget:<id>`."""
-    WAITING_SUSPECT: Final = "l"
-    """The task is suspected of crashing workers, and waits for its turn to run alone."""
+    NOT_ALONE: Final = "l"
+    """The task is a suspect that waits for its turn, or runs beside other suspects."""
+    STARTED_SUSPECT: Final = "R"
+    """The task is a suspect, and its turn has come."""
+    SHARED_CRASH: Final = "X"
+    """Occurs once for each time that the task has crashed beside other suspects."""
     WAS_PUT_BACK: Final = "q"
     """`put-backs:<id>` counts how often the task was requeued without using an attempt."""
     BEGUN_BY_WORKER: Final = "B"
@@ -939,6 +943,8 @@ class SETTLEMENT:
 
     This is done for a message that is suspected of crashing workers.
     """
+    RUN_SHARED: Final = "g"
+    """The consumer handles a message that is a suspect, while other suspects run too."""
 
 
 class RECEIVE_MODE:
@@ -954,9 +960,11 @@ class SUSPICION:
     NONE: Final = "-"
     """The message is not suspected of causing crashes."""
     SUSPECT: Final = "s"
-    """The message may have crashed a worker, so it must be handled in isolation."""
+    """The message may have crashed a worker, so it must wait for its turn."""
     RUNS_ALONE: Final = "r"
     """A worker is handling the message in isolation, to see whether it causes a crash."""
+    RUNS_SHARED: Final = "g"
+    """A worker is handling the message beside other suspects."""
     CRASHED_ALONE: Final = "c"
     """The worker crashed even though it was handling this message in isolation."""
 

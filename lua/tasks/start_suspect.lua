@@ -1,16 +1,19 @@
 --[[
-tasks/start_suspect: records that a task suspected of crashing workers begins to run alone.
+tasks/start_suspect: records that a suspect runs, and whether other suspects run beside it.
 
-A worker runs such tasks one at a time. A crash counts against the task only after this call.
+A worker calls this before it starts a suspect. It calls it again if the suspect ran alone, and
+another one is about to start. Only a crash of a suspect that runs alone can make it a dead letter.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    the claim, as "<task ID>|<fencing token>"
+ARGV[2]  alone     "1" if no other suspect of the worker runs, and otherwise "0"
 
 Returns  1 on success, or 0 if the claim is no longer held and nothing was changed
 
 See tasks/lib/release_claim.
 ]]
+--- @include lib/clock
 --- @include tasks/lib/record
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
@@ -18,7 +21,14 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))
 if not runs_under(task, ARG.member) then return 0 end
-if remove_flag(task, FLAG.WAITING_SUSPECT) then
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+if has_flag(task, FLAG.WAS_PUT_BACK) and not has_flag(task, FLAG.STARTED_SUSPECT) then
+  redis.pcall('HSET', KEYS[1] .. 'put-backs:' .. task.id, 'started_ms', now_text)
 end
+add_flag(task, FLAG.STARTED_SUSPECT)
+if ARG.alone == '1' then
+  remove_flag(task, FLAG.NOT_ALONE)
+else
+  add_flag(task, FLAG.NOT_ALONE)
+end
+redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
 return 1

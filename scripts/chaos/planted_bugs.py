@@ -35,8 +35,8 @@ BUGS: Final = {
     ),
     "waiting-suspects-are-blamed": PlantedBug(
         "lua/tasks/lib/release_claim.lua",
-        "local counts_as_crash = crashed and not was_waiting",
-        "local counts_as_crash = crashed",
+        "if crashed and not is_excused then",
+        "if crashed then",
         frozenset({"blame"}),
     ),
     "success-on-claim": PlantedBug(

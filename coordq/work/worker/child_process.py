@@ -204,8 +204,8 @@ class ChildProcess:
     def crash_suspects(self, claims: list[ClaimRecord], exit_code: int) -> set[str]:
         """Returns the keys of the claims that are blamed for the child's exit.
 
-        If a task suspected of earlier crashes was running, only that task is blamed. Otherwise all
-        running tasks are.
+        If a task suspected of earlier crashes was running alone, only that task is blamed.
+        Otherwise all running tasks are.
         """
         if self.blamed is not None:
             return set(self.blamed)

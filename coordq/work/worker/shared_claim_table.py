@@ -92,7 +92,7 @@ class CounterField(IntEnum):
     means never.
     """
     SUSPECT_MESSAGE = 11
-    """1 while a listener handles a message that is suspected of causing crashes, and otherwise 0.
+    """1 while a listener handles a message that is the only running suspect, and otherwise 0.
 
     If the child crashes during that time, its running tasks are not blamed.
     """
@@ -104,7 +104,7 @@ class CounterField(IntEnum):
     PROCESS_GROUP = 13
     """The process group of a running RQ job, which must not outlive the child; 0 for none."""
     SUSPECT_LOCK = 14
-    """The descriptor of the file for `SuspectLock`."""
+    """The descriptor of the file for `SuspectTurns`."""
     MESSAGES_ENDED = 15
     """The number of listener runs that have ended, with any outcome."""
 
@@ -123,7 +123,7 @@ class ClaimPhase(IntEnum):
     """The handler has not started, or has ended."""
     RUNNING = 1
     SUSPECT = 2
-    """The handler is running, and its task is suspected of causing earlier crashes.
+    """The handler is running, and its task is the only suspect that runs in the worker.
 
     If the child crashes now, its other running tasks are not blamed.
     """

@@ -10,7 +10,7 @@ priority and then by age.
 
 A message has a *note* if it was deferred, or if its consumer vanished. HASH
 bus:delivery-notes:<group> maps "<stream> <entry>" to the note's space-separated fields:
-  crashes  how often a consumer vanished while it held the message
+  crashes  how often a consumer vanished while it held the message, or ran it as a suspect
   state    a SUSPICION
   route    the route that the message waits for, or ""
   tried    the comma-separated routes of the listeners that have tried and failed to parse the
@@ -25,6 +25,7 @@ local function read_note(group, member)
   local STATES = SUSPICION.NONE
     .. SUSPICION.SUSPECT
     .. SUSPICION.RUNS_ALONE
+    .. SUSPICION.RUNS_SHARED
     .. SUSPICION.CRASHED_ALONE
   local crashes, state, route, tried =
     string.match(text, '^(%d%d?%d?%d?) ([' .. STATES .. ']) (%w*) ([%w,]*)$')

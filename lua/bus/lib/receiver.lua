@@ -53,7 +53,7 @@ local function add_batch(receiver, group, stream, attempt, entries, note)
   if counts_later(receiver, group, attempt) then attempt = -attempt end
   batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
   if note and receiver.is_worker then
-    batches[at] = batches[at] .. ' ' .. note.state .. note.tried
+    batches[at] = string.format('%s %s%s %d', batches[at], note.state, note.tried, note.crashes)
   end
   for i = 1, #entries do
     local id = entries[i][1]

@@ -26,7 +26,7 @@ end
 -- dead-lettered for a crash that another message may have caused. It is blamed only if it crashes a
 -- worker while running alone.
 local function count_crash(note, deliveries, deliveries_max)
-  -- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_lock.py.
+  -- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_turns.py.
   local SUSPECT_CRASHES = 2
   if note.state == SUSPICION.NONE then
     note.crashes = note.crashes + 1
@@ -34,6 +34,10 @@ local function count_crash(note, deliveries, deliveries_max)
   else
     deliveries = deliveries - 1
     if note.state == SUSPICION.RUNS_ALONE then note.state = SUSPICION.CRASHED_ALONE end
+    if note.state == SUSPICION.RUNS_SHARED then
+      note.crashes = note.crashes + 1
+      note.state = SUSPICION.SUSPECT
+    end
   end
   return math.max(0, math.min(deliveries, deliveries_max - 1))
 end
@@ -88,7 +92,7 @@ local function redeliver(receiver, group, settings, member, route_limits)
   if receiver.is_worker and holder ~= CONSUMER.NOBODY then
     deliveries = count_crash(note, deliveries, settings.deliveries)
     redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', deliveries, 'JUSTID')
-  elseif note.state == SUSPICION.RUNS_ALONE then
+  elseif note.state == SUSPICION.RUNS_ALONE or note.state == SUSPICION.RUNS_SHARED then
     note.state = SUSPICION.NONE
   end
   write_note(group, member, note)
@@ -214,9 +218,9 @@ local function return_message(receiver, kind, group, stream, detail, id, attempt
   local key = stream_key(stream)
   local member = stream .. ' ' .. id
   local due = string.format('%.0f', now + delay_ms)
-  if kind == SETTLEMENT.RUN_ALONE then
+  if kind == SETTLEMENT.RUN_ALONE or kind == SETTLEMENT.RUN_SHARED then
     local note = read_note(group, member)
-    note.state = SUSPICION.RUNS_ALONE
+    note.state = kind == SETTLEMENT.RUN_ALONE and SUSPICION.RUNS_ALONE or SUSPICION.RUNS_SHARED
     return write_note(group, member, note)
   end
   if kind == SETTLEMENT.DROP then return drop_held(group, stream, id, reason) end

@@ -27,7 +27,7 @@ if each task has both its own tenant and its own limit key.
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
 --- @include tasks/lib/tenant_fairness
--- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_lock.py.
+-- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_turns.py.
 local SUSPECT_CRASHES = 2
 
 -- Returns the record `text` with its full arguments. Large arguments are stored in the key p:<id>,
@@ -71,22 +71,17 @@ local function count_starts(starts)
   end
 end
 
--- Sets FLAG.WAITING_SUSPECT on a claimed task that is suspected of crashing workers. The flag means
--- that the task has not started yet, because a worker runs its suspects one at a time; see
--- tasks/lib/release_claim.
+-- Sets FLAG.NOT_ALONE on a claimed task that is suspected of crashing workers, because the task has
+-- to wait for its turn; see tasks/lib/release_claim.
 --
--- The flag is cleared instead if the claimant is an outside agent or an RQ worker, since both start
+-- The flag is not set if the claimant is an outside agent or an RQ worker, since both start
 -- tasks at once. RQ tasks are recognized by OPTION.MAX_CRASHES.
 local function mark_suspect(task, holder)
   local worker = string.match(holder, '^([^/]+)/')
   local takes_turns = worker
     and not option(task, OPTION.MAX_CRASHES)
     and redis.call('EXISTS', KEYS[1] .. 'worker:' .. worker) == 1
-  if takes_turns then
-    add_flag(task, FLAG.WAITING_SUSPECT)
-  else
-    remove_flag(task, FLAG.WAITING_SUSPECT)
-  end
+  if takes_turns then add_flag(task, FLAG.NOT_ALONE) end
 end
 
 -- Marks tasks as running, and gives each a lease and a fencing token. The tasks must already be
@@ -116,6 +111,9 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     task.worker = worker
     if task.flags ~= FLAG.NONE then
       remove_flag(task, '[' .. FLAG.LEFT_TO_WORKERS .. FLAG.CACHED .. ']')
+      remove_flag(task, '[' .. FLAG.NOT_ALONE .. FLAG.STARTED_SUSPECT .. ']')
+      -- Whatever has reset the count of crashes, such as a requeue, resets the shared ones too.
+      if task.crashes == 0 then remove_flag(task, FLAG.SHARED_CRASH) end
     end
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)

@@ -13,6 +13,7 @@ HASH put-backs:<id> exists while the task has FLAG.WAS_PUT_BACK:
   holder    the worker process that last ran the task
   held_by   for a held task: the worker and release that first held it; see tasks/lib/hold
   retry_ms  for a held task: the shortest delay between retries, or 0 for no retries
+  started_ms  for a suspect: when its latest run began; see tasks/start_suspect
 ]]
 --- @include tasks/lib/record
 -- Records that a task has to run again without having used an attempt. `reason` is shown to users

@@ -5,10 +5,11 @@ No attempt is spent, because the handler did not fail. If the worker crashed, th
 after CRASHES_MAX crashes (or OPTION.MAX_CRASHES) the task becomes a dead letter ("poison"). This
 keeps one task from crashing every worker in turn.
 
-When a whole worker dies, there is no way to tell which of its tasks was the cause. A task that was
-in two crashes is a *suspect*, and a worker runs its suspects one at a time. A claimed suspect has
-FLAG.WAITING_SUSPECT until the worker calls tasks/start_suspect. A crash before that call does not
-count against the task.
+There is no way to tell which task has caused a crash. A task that was in two crashes is a
+*suspect*, and a worker starts its suspects in turns; see tasks/start_suspect. A further crash is
+added to `crashes` only if the suspect ran alone. If it ran beside other suspects, the record gets
+another FLAG.SHARED_CRASH instead, which lengthens its next head start. That count is kept apart
+because release 0.4.0 makes a dead letter of any task that it releases with three `crashes`.
 
 After a crash or an expired lease, a task keeps its permits for a minute and is not charged against
 its rate limits again, so that no limit delays its recovery.
@@ -42,9 +43,13 @@ local function release_claim(task, what, crashed)
   change_counter(task.queue, 'running', -1)
   get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
   task.attempt = math.max(0, task.attempt - 1)
-  local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
-  local counts_as_crash = crashed and not was_waiting
-  if counts_as_crash then task.crashes = task.crashes + 1 end
+  local is_excused = remove_flag(task, FLAG.NOT_ALONE)
+  local has_started = remove_flag(task, FLAG.STARTED_SUSPECT) or not is_excused
+  if crashed and not is_excused then
+    task.crashes = task.crashes + 1
+  elseif crashed and has_started then
+    task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. FLAG.SHARED_CRASH
+  end
   local fence = task.fence
   local worker = task.worker
   if is_worker_child(worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
@@ -55,12 +60,14 @@ local function release_claim(task, what, crashed)
   task.fence = '0'
   if end_if_cancelled(task) then return end
   if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
+    local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')
+    task.crashes = task.crashes + shared_crashes
     local message = 'its worker died ' .. task.crashes .. ' times running it'
     end_task(task, STATE.FAILED, reason_json('poison', message), 'poison')
   else
-    if counts_as_crash then
+    if crashed and has_started then
       get_task_runs().add(task, reason_json('crashed', REASON_BY_EVENT[what]))
-    elseif not was_waiting then
+    elseif has_started then
       get_task_runs().add_interrupted(task, REASON_BY_EVENT[what])
     end
     count_put_back(task, REASON_BY_EVENT[what])

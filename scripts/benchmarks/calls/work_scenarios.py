@@ -42,7 +42,7 @@ from coordq.work.tasks.calls.code_versions import (
     register_code_version,
 )
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
-from coordq.work.tasks.calls.task_data import start_suspect
+from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
 from coordq.work.tasks.catalog import calls as catalog
 from coordq.work.tasks.catalog import late_declarations
 from coordq.work.tasks.catalog.declared_options import get_declarations
@@ -329,6 +329,7 @@ async def lost_workers(run: ScenarioRun) -> None:
     claims = await run.claim(me := f"{run.name}/0.0:a")
     request = heartbeat.HeartbeatRequest(run.name, tuple(claim.key for claim in claims), b"{}")
     await run.call(heartbeat.heartbeat(0, request))
+    await run.call(get_suspicion(claims[0].id))
     await run.call(start_suspect(claims[0].key))
     await run.call(held.end_hold(claims[0].key))
     await run.call(held.offer_held(0, run.name, "-", 0, [claim.id for claim in claims[:100]]))

@@ -1,6 +1,6 @@
 """Checks who is blamed when a task gets its whole worker killed. No I/O.
 
-In its last run such a task is the suspect whose turn it is. So no other task of that worker may
+In its last run such a task is the only suspect that runs. So no other task of that worker may
 become a dead letter with it. The exception is a run that had begun before and never ended: another
 fault has killed its child, which passed the turn on.
 """

@@ -46,7 +46,7 @@ PARENTS: Final = {
 }
 """The tasks that must have ended before a task may run."""
 CRASHED_TOO_OFTEN: Final = "poison"
-"""Why a task failed that three workers did not survive."""
+"""Why a task failed that its workers did not survive."""
 
 
 def check_flows(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:

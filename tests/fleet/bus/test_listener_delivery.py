@@ -441,12 +441,29 @@ def test_a_message_does_not_wait_for_a_listener_that_has_left_its_group(bus: Bus
     assert bus.receive_bodies("g", "own", listener_limits=room) == [1]
 
 
-def test_a_suspect_that_has_survived_its_run_alone_is_cleared(bus: BusShard) -> None:
+def test_a_crash_beside_other_suspects_is_counted_but_not_blamed(bus: BusShard) -> None:
+    """It uses up no delivery, and is not counted for a suspect that waits for its turn."""
+    bus.new_group("g", "t", max_deliveries=1)
+    bus.publish("t", 1, 2)
+    take(bus, a=2)
+    take(bus, restarted=True, a=2)
+
+    for _ in range(3):
+        running, _waiting = take(bus, restarted=True, a=2)
+        bus.settle(SETTLEMENT.RUN_ALONE, running)
+        bus.settle(SETTLEMENT.RUN_SHARED, running)
+
+    found = [(one.suspicion, one.crashes) for one in take(bus, restarted=True, a=2)]
+    assert found == [(SUSPECT, 5), (SUSPECT, 2)]
+
+
+@pytest.mark.parametrize("action", [SETTLEMENT.RUN_ALONE, SETTLEMENT.RUN_SHARED])
+def test_a_suspect_that_has_survived_its_run_is_cleared(bus: BusShard, action: str) -> None:
     """It has failed without a crash."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
     (held,) = take(bus, one=1)
-    bus.settle(SETTLEMENT.RUN_ALONE, held)
+    bus.settle(action, held)
 
     bus.settle(SETTLEMENT.NACK, held)
 

@@ -12,7 +12,7 @@ from coordq.engine import keys
 from coordq.work.tasks.calls.claim import ClaimRequest, claim
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
-from tests.work.worker.worker_process import started
+from tests.work.worker.worker_process import WorkerProcess, started
 
 SHORT = {"beat_s": 0.3, "lease_s": 5.0}
 """Short enough to wait for, and longer than the machine may pause."""
@@ -91,7 +91,7 @@ def test_task_that_kills_its_workers_becomes_a_dead_letter(
 def test_tasks_beside_a_deadly_one_succeed(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
-    """They share its first two crashes and then run one at a time, so the cause is found."""
+    """They share its first two crashes and then take turns, so the cause is found."""
     new_worker(concurrency=8)
     gate = tmp_path / "gate"
     innocent = client.tasks.enqueue_many([("gated", {"path": str(gate)})] * 5)
@@ -104,6 +104,93 @@ def test_tasks_beside_a_deadly_one_succeed(
     wait_until(lambda: deadly.describe().state == "failed", within=120, what="the third crash")
     assert [handle.result(timeout=60) for handle in innocent] == [1] * 5
     assert max(handle.describe().crashes for handle in innocent) < 3
+
+
+LONG_RUNS = """
+import asyncio, os, pathlib
+from coordq import Agent, Context
+
+agent = Agent("long")
+folder = pathlib.Path(__file__).parent
+
+async def work(number):
+    (folder / f"{os.getpid()}-{number}").touch()
+    while not (folder / "gate").exists():
+        await asyncio.sleep(0.05)
+
+async def store():
+    pass
+
+@agent.task(max_attempts=1)
+async def healthy(number: int) -> None:
+    await work(number)
+
+@agent.on("news", max_deliveries=1, concurrency=40)
+async def listen(body: int) -> None:
+    await work(body)
+
+@agent.task
+async def deadly(ctx: Context) -> None:
+    (folder / f"deadly-{os.getpid()}").touch()
+    for _ in folder.glob("deadly-*"):
+        await ctx.step("store", store)
+    await asyncio.sleep(0.6)
+    os._exit(1)
+"""
+
+
+def start_long_runs(new_worker: NewWorker, folder: Path) -> WorkerProcess:
+    """Start a worker in which a suspect's first head start is a quarter of a second."""
+    (folder / "long_runs.py").write_text(LONG_RUNS)
+    return new_worker(targets=(str(folder / "long_runs.py"),), concurrency=40)
+
+
+def wait_for_long_runs(worker: WorkerProcess, folder: Path, amount: int) -> None:
+    """Wait until that many healthy handlers run at once in the newest child."""
+    wait_until(
+        lambda: len(list(folder.glob(f"{worker.children()[-1]}-*"))) == amount,
+        within=90,
+        what="all handlers to run at once",
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["tasks", "messages"])
+def test_suspects_run_together_again_and_survive_further_crashes(
+    new_worker: NewWorker, client: Client, tmp_path: Path, kind: str
+) -> None:
+    """None of them ends before all run, and each has only one attempt or delivery."""
+    worker = start_long_runs(new_worker, tmp_path)
+    for number in range(4):
+        if kind == "tasks":
+            client.tasks.enqueue("healthy", {"number": number})
+        else:
+            client.bus.publish("news", number)
+
+    for children in (2, 3, 4):
+        wait_for_long_runs(worker, tmp_path, 4)
+        worker.signal(signal.SIGKILL, pid=worker.children()[-1])
+        worker.wait_for("serves:", times=children)
+
+    wait_for_long_runs(worker, tmp_path, 4)
+
+
+@pytest.mark.long
+def test_a_deadly_task_is_found_among_tasks_that_do_not_end(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """It stores a new step before each crash, and outlives its first head start."""
+    worker = start_long_runs(new_worker, tmp_path)
+    healthy = [("healthy", {"number": number}) for number in range(6)]
+    handles = client.tasks.enqueue_many([*healthy[:3], ("deadly", {}), *healthy[3:]])
+    deadly = handles.pop(3)
+
+    wait_until(lambda: deadly.describe().state == "failed", within=120, what="the dead letter")
+    wait_for_long_runs(worker, tmp_path, 6)
+    (tmp_path / "gate").touch()
+
+    assert deadly.describe().reason == "poison"
+    assert [handle.result(timeout=60) for handle in handles] == [None] * 6
 
 
 def test_handler_that_exits_counts_as_a_crash(

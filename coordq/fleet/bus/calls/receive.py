@@ -29,7 +29,7 @@ EVENTS: Final = LANE.EVENTS
 SUSPECT: Final = SUSPICION.SUSPECT
 """Marks a message that is suspected of crashing the processes that received it.
 
-The message is retried in isolation, to find out whether it causes the crashes.
+The message takes turns with other suspects, to find out whether it causes the crashes.
 """
 CRASHED: Final = SUSPICION.CRASHED_ALONE
 """Marks a message that was running in isolation when its process crashed."""
@@ -73,6 +73,8 @@ class ReceivedEntry(NamedTuple):
 
     It can be False for a prefetched message. `start_deliveries` then counts the delivery.
     """
+    crashes: int = 0
+    """How many crashes the message may have caused. This is only set for workers."""
 
     def message(self) -> Message:
         """Decodes the message. Raises ValueError if the entry is malformed."""
@@ -231,13 +233,17 @@ def _read_result(reply: Any) -> ReceiveResult:
         group, place, attempt, amount, width, *notes = words[start].decode().split(" ")
         end = start + 1 + int(width) * int(amount)
         batch = _read_batch(group, place, abs(int(attempt)), words[start + 1 : end], int(width))
-        # In replies to workers, the batch's heading may have an extra field. The field's first
-        # letter says whether the messages are suspected of causing a crash. The rest lists the
-        # listeners that could not parse them.
-        for note in notes:
+        # In replies to workers, the batch's heading may have two extra fields. The first field's
+        # first letter says whether the messages are suspected of causing a crash. Its rest lists
+        # the listeners that could not parse them.
+        if notes:
+            note, crashes = notes
             suspicion = "" if note[0] == SUSPICION.NONE else note[0]
             tried = tuple(route for route in note[1:].split(",") if route)
-            batch = [entry._replace(suspicion=suspicion, tried=tried) for entry in batch]
+            batch = [
+                entry._replace(suspicion=suspicion, tried=tried, crashes=int(crashes))
+                for entry in batch
+            ]
         if int(attempt) < 0:
             batch = [entry._replace(counted=False) for entry in batch]
         entries += batch

@@ -12,8 +12,9 @@ An asyncio task is only reused if the previous listener neither cancelled it nor
 variables. Each asyncio task ends after a few milliseconds, so that the event loop can talk to
 Redis.
 
-A *suspect* is a message that may cause crashes, because processes crashed while they held it. It
-runs alone, so that another crash can be attributed to it.
+A *suspect* is a message that may cause crashes, because processes crashed while they held it. A
+listener does not run suspects beside its other messages, so that a suspect is not blamed for a
+crash that a new message causes. `SuspectTurns` decides when each suspect starts.
 """
 
 from __future__ import annotations
@@ -21,8 +22,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextvars import Context, copy_context
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -73,8 +73,8 @@ class _ListenerQueue:
         "max_running",
         "mean_s",
         "running",
-        "running_suspect",
         "slots",
+        "suspects",
         "waiting",
     )
 
@@ -91,8 +91,8 @@ class _ListenerQueue:
         """
         self.blocked = 0
         """How many running messages wait on a full channel or a reply, and so hold no slot."""
-        self.running_suspect: MessageClaim | None = None
-        """The running message that is suspected of causing crashes, if there is one."""
+        self.suspects: set[MessageClaim] = set()
+        """The running messages that are suspected of causing crashes, and have not blocked."""
         self.mean_s = 0.0
         """The moving average of the time to handle a message, or 0 before the first message."""
         self.is_ready = False
@@ -110,10 +110,9 @@ class _ListenerQueue:
         """Whether the first waiting message may start, given a free slot."""
         if not self.waiting or self.running >= self.max_running:
             return False
-        if self.running_suspect is not None:
-            return False
-        none_is_active = self.running == self.blocked
-        return none_is_active or not self.suspect_is_next
+        if not self.suspect_is_next:
+            return not self.suspects
+        return self.running == self.blocked + len(self.suspects)
 
     @property
     def wanted_slots(self) -> int:
@@ -127,7 +126,8 @@ class _ListenerQueue:
         """Returns how many more messages this listener may be given."""
         if not self.running and not self.waiting:  # Fast path, since most listeners are idle.
             return self.slots + _prefetch_size(self.slots, self.mean_s)
-        if self.running_suspect is not None or self.suspect_is_next or self.blocked >= BLOCKED_MAX:
+        is_held_up = self.suspect_is_next or (self.suspects and self.waiting)
+        if is_held_up or self.blocked >= BLOCKED_MAX:
             return 0
         free = min(self.max_running, self.slots + self.blocked) - self.running
         return max(0, free + _prefetch_size(self.slots, self.mean_s) - len(self.waiting))
@@ -140,8 +140,6 @@ class MessageDispatcher:
         handle: Handles a message. Returns False if the asyncio task must not be reused.
         on_room: Called when there is capacity for more messages.
         slots: How many messages may be handled concurrently.
-        suspect_lock: Ensures that only one task or message suspected of crashing a process runs at
-            a time.
     """
 
     def __init__(
@@ -151,7 +149,6 @@ class MessageDispatcher:
         handle: Handle,
         on_room: Callable[[], None],
         slots: int,
-        suspect_lock: asyncio.Lock | None = None,
     ) -> None:
         self.running: dict[str, ShardConsumer] = {}
         """Maps the claim key of each running message to the consumer that received it."""
@@ -163,9 +160,6 @@ class MessageDispatcher:
         """The listeners that may start a message, in the order in which they get a slot."""
         self._waiting = 0
         self._blocked: set[MessageClaim] = set()
-        self._suspect_lock = suspect_lock or asyncio.Lock()
-        self._suspect: tuple[MessageClaim, Callable[[], None]] | None = None
-        """The message that holds `_suspect_lock`, and the callback to run on release."""
         self._mean_s = 0.0
         """The moving average of the time to handle a message, across all listeners."""
         # Allow listeners to block on a task's result, which task handlers may not do. Listeners
@@ -263,8 +257,8 @@ class MessageDispatcher:
         towards its own `concurrency` limit. When the wait ends, the listener resumes immediately,
         even if no slot is free.
 
-        If the listener was running alone because its message is suspected of causing crashes, other
-        messages may start again once the wait begins.
+        If the listener's message is suspected of causing crashes, it stops holding up other
+        messages once the wait begins.
         """
         was_waiting = claim in self._blocked
         if claim.key not in self.running or waiting == was_waiting:
@@ -278,40 +272,10 @@ class MessageDispatcher:
         self._blocked.add(claim)
         queue.blocked += 1
         self._free_slots += 1
-        if queue.running_suspect is claim:
-            queue.running_suspect = None
-            self._release_suspect(claim)
+        queue.suspects.discard(claim)
         self._update_ready(queue)
         self.start_ready()
         self._on_room()
-
-    @asynccontextmanager
-    async def lock_for_suspect(
-        self, claim: MessageClaim, on_end: Callable[[], None]
-    ) -> AsyncIterator[None]:
-        """Holds the lock under which a task or message suspected of causing crashes runs.
-
-        Only one suspect runs at a time, so that another crash can be blamed on it.
-
-        Args:
-            on_end: Called just before the lock is released.
-        """
-        await self._suspect_lock.acquire()
-        self._suspect = claim, on_end
-        try:
-            yield
-        finally:
-            self._release_suspect(claim)
-
-    def _release_suspect(self, claim: MessageClaim) -> None:
-        """Releases `_suspect_lock`, if this message holds it."""
-        if self._suspect is None:
-            return
-        holder, on_end = self._suspect
-        if holder is claim:
-            on_end()
-            self._suspect = None
-            self._suspect_lock.release()
 
     def remove_stale_prefetch(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
         """Removes and yields prefetched messages that have waited too long for a slow listener.
@@ -389,8 +353,8 @@ class MessageDispatcher:
             finally:
                 if queue.blocked:
                     self.set_waiting(claim, waiting=False)
-                if queue.running_suspect is claim:
-                    queue.running_suspect = None
+                if queue.suspects:
+                    queue.suspects.discard(claim)
                 queue.running -= 1
                 self._free_slots += 1
                 del self.running[claim.key]
@@ -416,8 +380,10 @@ class MessageDispatcher:
                 self._free_slots -= 1
                 queue.running += 1
                 if claim.entry.received.suspicion == SUSPECT:
-                    queue.running_suspect = claim
+                    queue.suspects.add(claim)
                 self._update_ready(queue)
+                if queue.suspects:  # The next suspects have been held up for the same reason.
+                    self.start_ready()
                 self.running[claim.key] = consumer
                 return queue, consumer, claim
         return None

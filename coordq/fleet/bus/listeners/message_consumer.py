@@ -24,7 +24,6 @@ import logging
 import random
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base import clock, metrics
@@ -59,6 +58,7 @@ from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES, SuspectTurns
 from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
@@ -101,8 +101,7 @@ class MessageConsumer:
     Args:
         name: `<worker>/<index>`, the same after a restart.
         slots: How many messages are handled at once.
-        suspect_lock: Ensures that only one task or message suspected of crashing a process runs at
-            a time.
+        suspect_turns: Decides when tasks and messages that may have caused crashes start.
     """
 
     def __init__(
@@ -114,22 +113,19 @@ class MessageConsumer:
         name: str,
         slots: int,
         claim_table: SharedClaimTable,
-        suspect_lock: asyncio.Lock,
+        suspect_turns: SuspectTurns,
     ) -> None:
         self._engine = engine
         self._executor = executor
         self._claim_table = claim_table
+        self._suspect_turns = suspect_turns
         self._deadlines_ns: dict[str, int] = {}
         """For each running listener with a timeout, when the parent may kill this process."""
         self._messages_ended = 0
         self._open = True
         listeners = tuple(listeners)
         self._dispatcher = MessageDispatcher(
-            listeners,
-            handle=self._handle,
-            on_room=self._wake_all,
-            slots=slots,
-            suspect_lock=suspect_lock,
+            listeners, handle=self._handle, on_room=self._wake_all, slots=slots
         )
         self.groups = ListenerGroups(engine, listeners, process=name)
         self._groups = self.groups.listeners
@@ -457,24 +453,32 @@ class MessageConsumer:
         return self._run(consumer, claim)
 
     async def _run_suspect(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
-        """Runs a message that is suspected of causing crashes, in isolation.
+        """Runs a message that is suspected of causing crashes, when its turn has come.
 
         The start and end of the run are recorded in Redis, so that a crash in between can be blamed
         on this message.
         """
-        mark_suspect_running = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
-        async with self._dispatcher.lock_for_suspect(
-            claim, on_end=partial(mark_suspect_running, 0)
-        ):
-            if self._open:
-                consumer.settle(SETTLEMENT.RUN_ALONE, claim.entry.received)
+        received = claim.entry.received
+        has_started = False
+
+        async def record(is_alone: bool) -> None:  # noqa: FBT001 - see RecordStart
+            if self._open or has_started:
+                action = SETTLEMENT.RUN_ALONE if is_alone else SETTLEMENT.RUN_SHARED
+                consumer.settle(action, received)
                 await consumer.flush()
-            if not self._open:
-                return self._settle(consumer, claim.entry, None)
-            mark_suspect_running(1)
-            succeeded = await self._run(consumer, claim)
-            await consumer.flush()
-            return succeeded
+            self._claim_table.put(CounterField.SUSPECT_MESSAGE, is_alone)
+
+        shared_crashes = max(0, received.crashes - SUSPECT_CRASHES)
+        async with self._suspect_turns.turn(record, shared_crashes=shared_crashes):
+            try:
+                if not self._open:
+                    return self._settle(consumer, claim.entry, None)
+                has_started = True
+                succeeded = await self._run(consumer, claim)
+                await consumer.flush()
+                return succeeded
+            finally:
+                self._claim_table.put(CounterField.SUSPECT_MESSAGE, 0)
 
     async def _run_with_deadline(self, claim: MessageClaim) -> TaskOutcome | None:
         """Runs a listener that has a timeout, and writes its deadline to shared memory.

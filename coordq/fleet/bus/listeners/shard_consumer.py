@@ -290,10 +290,10 @@ class ShardConsumer:
             )
         )
         self._joined = True
-        # Stop tracking the entries that were just acked, nacked or handed back. Keep those with the
-        # action RUN_ALONE, which only announces that a message suspected of causing crashes is
-        # about to run.
-        settled = (received for action, received, _, _ in batch if action != SETTLEMENT.RUN_ALONE)
+        # Stop tracking the entries that were just acked, nacked or handed back. Keep those whose
+        # action only announces that a message suspected of causing crashes runs.
+        announcements = SETTLEMENT.RUN_ALONE, SETTLEMENT.RUN_SHARED
+        settled = (received for action, received, _, _ in batch if action not in announcements)
         self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
         if want:

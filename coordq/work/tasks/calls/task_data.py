@@ -32,12 +32,18 @@ def checkpoint(
     return Call("tasks/checkpoint", shard_of(claim_key), args, was_written)
 
 
-def start_suspect(claim_key: str) -> Call[bool]:
-    """Records that a task suspected of crashing workers is about to run.
+def get_suspicion(task_id: str) -> Call[tuple[int, int]]:
+    """Reads how often a task has crashed beside other suspects, and when its last run began."""
+    return Call("tasks/get_suspicion", shard_of(task_id), (task_id,), tuple)
+
+
+def start_suspect(claim_key: str, *, is_alone: bool = True) -> Call[bool]:
+    """Records that a task suspected of crashing workers runs, alone or beside other suspects.
 
     The reply is False if the claim is lost.
     """
-    return Call("tasks/start_suspect", shard_of(claim_key), (claim_key,), lambda reply: reply == 1)
+    args = claim_key, int(is_alone)
+    return Call("tasks/start_suspect", shard_of(claim_key), args, lambda reply: reply == 1)
 
 
 def get_checkpoints(

@@ -409,7 +409,7 @@ class ChildMain:
             name=worker_name,
             slots=self._settings.concurrency,
             claim_table=self._claim_table,
-            suspect_lock=self._runner.suspect_lock,
+            suspect_turns=self._runner.suspect_turns,
         )
         self._executor.reroute_message = self._messages.reroute
         await self._messages.subscribe()
@@ -620,8 +620,8 @@ class ChildMain:
         blocked = self._executor.threads.blocked_keys()
 
         def is_held_up(active: ActiveClaim) -> bool:
-            # Also count a task that has not started yet as blocked. It may be waiting for the
-            # `SuspectLock`, which a run with an unstoppable thread might never release.
+            # Also count a task that has not started yet as blocked. It may be a suspect that
+            # waits for a run with an unstoppable thread to end.
             has_not_begun = active.waiting and not active.took_s
             return has_not_begun or active.claim.key in blocked - stuck
 

@@ -250,8 +250,8 @@ def test_slots_of_an_older_child_count_until_it_frees_them() -> None:
         assert dispatcher.slots_in_use()[listener.name] == 0
 
 
-def test_a_suspect_runs_alone() -> None:
-    """Otherwise a crash would be blamed on its neighbours too."""
+def test_suspects_run_beside_each_other_but_not_beside_other_messages() -> None:
+    """Otherwise a suspect could be blamed for a crash that a new message causes."""
     log: list[str] = []
 
     async def handle(_: ShardConsumer, message: MessageClaim) -> bool:
@@ -263,16 +263,14 @@ def test_a_suspect_runs_alone() -> None:
 
     async def play() -> None:
         dispatcher = new_dispatcher(handle, slots=8)
-        suspect = claim("a", 1)
-        suspect.entry.received = suspect.entry.received._replace(suspicion=SUSPECT)
-        for message in (claim("a", 0), suspect, claim("a", 2)):
+        for message in (claim("a", 0), suspect("a", 1), suspect("a", 2), claim("a", 3)):
             dispatcher.add(NO_CONSUMER, message)
         dispatcher.start_ready()
         await wait_until_async(lambda: not dispatcher.busy)
 
     asyncio.run(play())
 
-    assert "".join(log) == "001122"
+    assert "".join(log) == "00121233"
 
 
 def test_a_waiting_handler_lends_its_slot_once() -> None:
@@ -363,29 +361,22 @@ def test_a_suspect_that_is_next_is_not_given_back() -> None:
 
 
 async def test_a_suspect_that_waits_for_an_answer_lets_other_messages_run() -> None:
-    """One of them may be the question. Its end does not release the lock of the next suspect."""
-    answers = {"0": asyncio.Event(), "1": asyncio.Event()}
-    log: list[str] = []
+    """One of them may be the question."""
+    answered = asyncio.Event()
 
     async def handle(_: ShardConsumer, one: MessageClaim) -> bool:
-        async with dispatcher.lock_for_suspect(one, lambda: log.append(f"{one.id} unlocks")):
-            log.append(f"{one.id} runs")
-            dispatcher.set_waiting(one, waiting=one.id == "0")
-            await answers[one.id].wait()
+        if one.id == "0":
+            dispatcher.set_waiting(one, waiting=True)
+            await answered.wait()
+        answered.set()
         return True
 
     dispatcher = new_dispatcher(handle, slots=1)
     dispatcher.add(NO_CONSUMER, suspect("a", 0))
-    dispatcher.add(NO_CONSUMER, suspect("a", 1))
+    dispatcher.add(NO_CONSUMER, claim("a", 1))
     dispatcher.start_ready()
-    await wait_until_async(lambda: "1 runs" in log)
-    answers["0"].set()
-    await wait_until_async(lambda: len(dispatcher.running) == 1)
-    assert log == ["0 runs", "0 unlocks", "1 runs"]
 
-    answers["1"].set()
-    await dispatcher.wait_until_idle()
-    assert log[3:] == ["1 unlocks"]
+    await wait_until_async(lambda: not dispatcher.busy)
 
 
 async def test_a_listener_gets_nothing_more_while_too_many_of_its_runs_wait() -> None:

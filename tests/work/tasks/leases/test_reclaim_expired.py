@@ -8,7 +8,7 @@ from coordq.errors import StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
-from coordq.work.tasks.calls.task_data import start_suspect
+from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -82,6 +82,29 @@ def test_only_the_suspect_that_had_started_is_blamed_for_a_dead_worker(shard: Sh
     found = [(task.state.value, task.crashes) for task in map(shard.task, ids)]
     assert found == [("ready", 2), ("failed", 3), ("ready", 2)]
     assert not any(shard.run(start_suspect(one.key)) for one in claims), "the claims have ended"
+
+
+def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> None:
+    """Release 0.4.0 would make a dead letter of a task whose record has three crashes."""
+    task_id = shard.enqueue()
+
+    def crash(*turns: bool) -> None:
+        shard.heartbeat()
+        claim = shard.claim_only()
+        for is_alone in turns:
+            assert shard.run(start_suspect(claim.key, is_alone=is_alone))
+        shard.execute("DEL", shard.key("worker:w1"))
+        shard.expire_leases(claim)
+        shard.reclaim_expired()
+
+    for turns in [(), (), (False,), (), (True, False), (False, False)]:
+        crash(*turns)
+    shared_crashes, started_ms = shard.run(get_suspicion(task_id))
+    assert (shard.state(task_id), shard.task(task_id).crashes, shared_crashes) == ("ready", 2, 3)
+    assert started_ms > 0
+
+    crash(True)  # noqa: FBT003 - it runs alone
+    assert (shard.task(task_id).reason, shard.task(task_id).crashes) == ("poison", 6)
 
 
 def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:

@@ -19,7 +19,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import Slots
-from coordq.work.worker.child.claiming.suspect_lock import SUSPECT_CRASHES
+from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.child.running.executor import Executor
@@ -90,11 +90,12 @@ async def started(
         )
         runner.start(claim, lambda _, outcome: committed.set_result(outcome))
         yield runner, committed
-        slots.remove(slots.active[claim.key])
-        await wait_until_async(lambda: not runner.suspect_lock.locked())
+        active = slots.active[claim.key]
+        slots.remove(active)
+        await wait_until_async(lambda: active.task is None or active.task.done())
 
 
-async def test_a_suspect_runs_alone_with_its_inputs_until_redis_has_its_outcome(
+async def test_a_suspect_runs_alone_with_its_inputs(
     client: Client, table: SharedClaimTable
 ) -> None:
     """A crash is its own while it runs, and not after it has ended."""
@@ -107,10 +108,9 @@ async def test_a_suspect_runs_alone_with_its_inputs_until_redis_has_its_outcome(
     checkpoint = keys.checkpoint(keys.root(client.namespace, 0), claim.id)
     client.engine.execute(0, "HSET", checkpoint, "state", "7")
 
-    async with started(client, table, agent_of(job)[0], claim) as (runner, committed):
+    async with started(client, table, agent_of(job)[0], claim) as (_, committed):
         assert (await committed).body == b'[7,"SUSPECT"]'
         assert table.claims()[0].phase is ClaimPhase.WAITING
-        assert runner.suspect_lock.locked()
 
 
 async def test_a_suspect_that_has_lost_its_claim_while_it_waited_does_not_run(

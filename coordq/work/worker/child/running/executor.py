@@ -68,7 +68,7 @@ from coordq.work.tasks.values import ambiguous_values
 from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.child.backend.context_backend import ContextBackend
 from coordq.work.worker.child.backend.spawn_hooks import SpawnHooks
-from coordq.work.worker.child.claiming.suspect_lock import SUSPECT_CRASHES
+from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.isolated_process import IsolatedRun, Isolation
 from coordq.work.worker.child.containment.process_exit import exit_fork
@@ -682,7 +682,7 @@ class Executor:
         if cache is None or not cache.admits(wait_s) or cache.has(claim.id):
             return False
         # Never cache a clean-up run. Never cache a task that is suspected of causing crashes
-        # either, because such tasks must run one at a time.
+        # either, because such tasks must wait for their turn.
         if claim.crashes >= SUSPECT_CRASHES or claim.stop_reason:
             return False
         if self.threads.calls.get(claim.key):

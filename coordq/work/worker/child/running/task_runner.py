@@ -2,8 +2,8 @@
 
 `TaskConsumer` passes each claim to `TaskRunner.start`, with a function that commits the outcome.
 The runner loads the task's inputs, has the executor run the handler, and stores the result
-separately if it is large. Tasks that are suspected of causing crashes run one at a time; see
-`suspect_lock.py`.
+separately if it is large. Tasks that are suspected of causing crashes start in turns; see
+`suspect_turns.py`.
 
 Every claim ends with an outcome that is sent to Redis. If the worker could not renew the lease,
 that outcome normally releases the task. Redis rejects the release if another worker has claimed the
@@ -31,14 +31,15 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.process.redis_outages import call_until_answered
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.calls.task_data import start_suspect
+from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
 from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
-from coordq.work.worker.child.claiming.suspect_lock import POLL_S, SUSPECT_CRASHES, SuspectLock
+from coordq.work.worker.child.claiming.suspect_turns import POLL_S, SUSPECT_CRASHES, SuspectTurns
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.child.reporting.unset_limits import UnsetLimitCheck
@@ -115,8 +116,9 @@ class TaskRunner:
         """
         self._times = times
         self._agent_counters = agent_counters
-        self.suspect_lock = SuspectLock(claim_table.get(CounterField.SUSPECT_LOCK))
-        """Allows only one task or message that is suspected of causing crashes to run at a time."""
+        self.suspect_turns = SuspectTurns(
+            claim_table.get(CounterField.SUSPECT_LOCK), slots=slots.size, tasks=self._tasks
+        )
         self.cache = RunCache(
             engine, max_cached_runs, active_claims=slots.active, end_claim=self._end_cached_claim
         )
@@ -227,10 +229,10 @@ class TaskRunner:
         self._mark_running(active)
         active.task = self._tasks.start(self._run(active))
 
-    def _mark_running(self, active: ActiveClaim, phase: ClaimPhase = ClaimPhase.RUNNING) -> None:
+    def _mark_running(self, active: ActiveClaim) -> None:
         active.waiting = False
-        deadline_ns = self._deadline_ns(active.claim)
-        self._slots.set_phase(active, phase, deadline_ns=deadline_ns)
+        active.deadline_ns = self._deadline_ns(active.claim)
+        self._slots.set_phase(active, active.running_phase, deadline_ns=active.deadline_ns)
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
         """Releases a claim without running it, because the child is draining or at `max_tasks`."""
@@ -279,42 +281,42 @@ class TaskRunner:
         self._agent_counters.write(self._claim_table, handler_keys)
 
     async def _run_suspect(self, active: ActiveClaim) -> None:
-        """Runs a task that is suspected of causing crashes, while no other suspect runs.
-
-        Redis records the run's start and end, and blames a crash in between on this task.
-        """
-        async with self.suspect_lock:
-            await self._prepare_suspect(active)
+        """Runs a task that is suspected of causing crashes, when its turn has come."""
+        claim = active.claim
+        try:
+            shared_crashes, started_ms = await self._engine.run(get_suspicion(claim.id))
+        except CoordqError as error:
+            _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
+            reason = f"it could not be started: {error}"
+            self._finish(active, outcomes.snoozed(claim, INPUTS_RETRY_S, because=reason))
+            return
+        record = partial(self._record_suspect, active)
+        turn = self.suspect_turns.turn(record, shared_crashes=shared_crashes, started_ms=started_ms)
+        async with turn:
+            # Load the inputs only now, because loading them may be what crashes the process.
+            if not active.ended and needs_inputs(claim):
+                await self._load_inputs(active)
             if not active.ended:
-                self._mark_running(active, ClaimPhase.SUSPECT)
+                self._mark_running(active)
                 await self._run(active)
                 # Mark the run as no longer running, so that it is not blamed if the child crashes
                 # before the commit. Skip this if the handler has cancelled the child's main asyncio
                 # task, because the handler is then the cause of the coming crash.
                 if not (self._main_task and self._main_task.cancelling()):
                     self._slots.set_phase(active, ClaimPhase.WAITING)
-            # Hold the `SuspectLock` until this task's outcome is committed, so that no other task
-            # suspected of crashes starts before then.
-            while active.claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
+            # Redis considers the suspect to be running until its outcome is committed.
+            while claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
                 await asyncio.sleep(POLL_S)
 
-    async def _prepare_suspect(self, active: ActiveClaim) -> None:
-        """Tells Redis that a task suspected of crashes is starting, and then loads its inputs.
-
-        Redis is told first, because loading the inputs may be what crashes the process.
-        """
-        claim = active.claim
-        try:
-            is_held = await self._engine.run(start_suspect(claim.key))
-        except CoordqError as error:
-            _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
-            reason = f"it could not be started: {error}"
-            self._finish(active, outcomes.snoozed(claim, INPUTS_RETRY_S, because=reason))
-            return
-        if not is_held:
-            self._finish(active, None)
-        elif needs_inputs(claim):
-            await self._load_inputs(active)
+    async def _record_suspect(self, active: ActiveClaim, is_alone: bool) -> None:  # noqa: FBT001 - see RecordStart
+        """Tells Redis and the parent that a suspect runs, and whether it runs alone."""
+        call = start_suspect(active.claim.key, is_alone=is_alone)
+        is_held = await call_until_answered(self._engine, call, log=_log)
+        active.running_phase = ClaimPhase.SUSPECT if is_alone else ClaimPhase.RUNNING
+        if active.started_at:
+            self._slots.set_phase(active, active.running_phase, deadline_ns=active.deadline_ns)
+        elif not is_held:
+            self.cancel(active, LOST)
 
     async def _run(self, active: ActiveClaim) -> None:  # noqa: C901 - calls would cost time
         """Runs the handler, sends its remaining output, and commits its outcome."""
