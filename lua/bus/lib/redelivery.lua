@@ -26,13 +26,18 @@ end
 -- dead-lettered for a crash that another message may have caused. It is blamed only if it crashes a
 -- worker while running alone.
 local function count_crash(note, deliveries, deliveries_max)
-  -- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_turns.py.
+  -- Must match the constants in coordq/work/worker/child/claiming/suspect_turns.py.
   local SUSPECT_CRASHES = 2
+  local SHARED_CRASHES_MAX = 10
   if note.state == SUSPICION.NONE then
     note.crashes = note.crashes + 1
     if note.crashes >= SUSPECT_CRASHES then note.state = SUSPICION.SUSPECT end
   else
     deliveries = deliveries - 1
+    -- A suspect that waited for its turn starts afresh, as in tasks/lib/release_claim.
+    if note.state == SUSPICION.SUSPECT and note.crashes < SUSPECT_CRASHES + SHARED_CRASHES_MAX then
+      note.crashes = SUSPECT_CRASHES
+    end
     if note.state == SUSPICION.RUNS_ALONE then note.state = SUSPICION.CRASHED_ALONE end
     if note.state == SUSPICION.RUNS_SHARED then
       note.crashes = note.crashes + 1

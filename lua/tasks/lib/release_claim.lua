@@ -28,6 +28,8 @@ therefore answers "stale" instead of "duplicate".
 --- @include tasks/lib/record
 -- Must match MAX_CRASHES in coordq/work/tasks/options/spec.py.
 local CRASHES_MAX = 3
+-- Must match SHARED_CRASHES_MAX in coordq/work/worker/child/claiming/suspect_turns.py.
+local SHARED_CRASHES_MAX = 10
 local REASON_BY_EVENT = {
   released = 'its worker process has ended',
   crashed = 'its worker process has died',
@@ -45,10 +47,15 @@ local function release_claim(task, what, crashed)
   task.attempt = math.max(0, task.attempt - 1)
   local is_excused = remove_flag(task, FLAG.NOT_ALONE)
   local has_started = remove_flag(task, FLAG.STARTED_SUSPECT) or not is_excused
+  local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')
   if crashed and not is_excused then
     task.crashes = task.crashes + 1
   elseif crashed and has_started then
     task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. FLAG.SHARED_CRASH
+  elseif not has_started and shared_crashes < SHARED_CRASHES_MAX then
+    -- The process has died without this task's help. The maximum is kept, so that several culprits
+    -- cannot excuse each other for ever.
+    remove_flag(task, FLAG.SHARED_CRASH)
   end
   local fence = task.fence
   local worker = task.worker
@@ -60,7 +67,6 @@ local function release_claim(task, what, crashed)
   task.fence = '0'
   if end_if_cancelled(task) then return end
   if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
-    local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')
     task.crashes = task.crashes + shared_crashes
     local message = 'its worker died ' .. task.crashes .. ' times running it'
     end_task(task, STATE.FAILED, reason_json('poison', message), 'poison')

@@ -442,16 +442,16 @@ def test_a_message_does_not_wait_for_a_listener_that_has_left_its_group(bus: Bus
 
 
 def test_a_crash_beside_other_suspects_is_counted_but_not_blamed(bus: BusShard) -> None:
-    """It uses up no delivery, and is not counted for a suspect that waits for its turn."""
+    """It uses up no delivery, and is forgotten if the suspect waits during a later crash."""
     bus.new_group("g", "t", max_deliveries=1)
     bus.publish("t", 1, 2)
     take(bus, a=2)
     take(bus, restarted=True, a=2)
 
-    for _ in range(3):
-        running, _waiting = take(bus, restarted=True, a=2)
-        bus.settle(SETTLEMENT.RUN_ALONE, running)
-        bus.settle(SETTLEMENT.RUN_SHARED, running)
+    for started in (2, 2, 1):
+        for running in take(bus, restarted=True, a=2)[:started]:
+            bus.settle(SETTLEMENT.RUN_ALONE, running)
+            bus.settle(SETTLEMENT.RUN_SHARED, running)
 
     found = [(one.suspicion, one.crashes) for one in take(bus, restarted=True, a=2)]
     assert found == [(SUSPECT, 5), (SUSPECT, 2)]

@@ -105,7 +105,7 @@ StartChild = Callable[..., tuple[subprocess.Popen[str], Callable[[], str]]]
 def start_child(tmp_path: Path) -> Iterator[StartChild]:
     """Starts a process whose suspect never ends. Returns it, and a function to read its news."""
     with ExitStack() as stack:
-        fd = stack.enter_context((tmp_path / "lock").open("w")).fileno()
+        fd = stack.enter_context((tmp_path / "lock").open("w+")).fileno()
 
         def start(
             *, shared_crashes: int = 0, started_ms: int = 0

@@ -126,7 +126,7 @@ class _ListenerQueue:
         """Returns how many more messages this listener may be given."""
         if not self.running and not self.waiting:  # Fast path, since most listeners are idle.
             return self.slots + _prefetch_size(self.slots, self.mean_s)
-        is_held_up = self.suspect_is_next or (self.suspects and self.waiting)
+        is_held_up = self.waiting and (self.suspects or self.suspect_is_next) and not self.may_start
         if is_held_up or self.blocked >= BLOCKED_MAX:
             return 0
         free = min(self.max_running, self.slots + self.blocked) - self.running

@@ -350,6 +350,16 @@ def suspect(topic: str, number: int) -> MessageClaim:
     return one
 
 
+def test_a_listener_fetches_more_behind_suspects_that_can_start() -> None:
+    """The suspect that should go first may be among the messages that are still in Redis."""
+    dispatcher = new_dispatcher(slots=4)
+    first = suspect("a", 0)
+
+    dispatcher.add(NO_CONSUMER, first)
+
+    assert dispatcher.room_of(first.listener) > 0
+
+
 def test_a_suspect_that_is_next_is_not_given_back() -> None:
     """It waits for the others to end, and would never run alone otherwise."""
     dispatcher = new_dispatcher(slots=1)

@@ -9,6 +9,7 @@ from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
+from coordq.work.worker.child.claiming.suspect_turns import SHARED_CRASHES_MAX
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -97,14 +98,19 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
         shard.expire_leases(claim)
         shard.reclaim_expired()
 
-    for turns in [(), (), (False,), (), (True, False), (False, False)]:
+    for turns in [(), (), (False,), (True, False), (False, False)]:
         crash(*turns)
     shared_crashes, started_ms = shard.run(get_suspicion(task_id))
     assert (shard.state(task_id), shard.task(task_id).crashes, shared_crashes) == ("ready", 2, 3)
     assert started_ms > 0
 
-    crash(True)  # noqa: FBT003 - it runs alone
-    assert (shard.task(task_id).reason, shard.task(task_id).crashes) == ("poison", 6)
+    crash()
+    assert shard.run(get_suspicion(task_id))[0] == 0, "it had not started, so it was not the cause"
+
+    for turns in [*[(False,)] * SHARED_CRASHES_MAX, (), (True,)]:
+        crash(*turns)
+    task = shard.task(task_id)
+    assert (task.reason, task.crashes) == ("poison", 3 + SHARED_CRASHES_MAX)
 
 
 def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:

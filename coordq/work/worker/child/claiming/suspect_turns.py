@@ -7,7 +7,8 @@ the worker runs. A crash beside other suspects is a *shared crash*.
 Each suspect gets a head start before the next one starts. The head start is short at first, so all
 suspects soon run together again, and it triples with each shared crash. After a crash, the suspects
 that started last go first, since the culprit is probably among them. Each crash thus involves fewer
-suspects, until the culprit is first and crashes within its head start.
+suspects, until the culprit is first and crashes within its head start. A suspect that still waited
+during a crash was not its cause, so Redis forgets that suspect's shared crashes.
 
 The turns cover all children of a worker, because one suspect can get the whole container killed.
 The children lock bytes of a file that they all inherit, and the kernel unlocks those of a dead one.
@@ -33,7 +34,8 @@ FIRST_ROUND_S: Final = 10.0
 """How long it takes to fill all slots of a child with suspects that have had no shared crash."""
 HEAD_START_GROWTH: Final = 3
 HEAD_START_MAX_S: Final = 600.0
-"""A suspect that would get a longer head start goes last instead, and runs alone to its end."""
+SHARED_CRASHES_MAX: Final = 10
+"""After this many shared crashes, a suspect goes last, and runs alone to its end."""
 GATHER_S: Final = 0.1
 """How long the first suspect waits for others, which may have to go before it."""
 POLL_S: Final = 0.01
@@ -91,7 +93,8 @@ class SuspectTurns:
             started_ms: When a task last started as a suspect, or 0. Messages have no such record.
         """
         head_start_s = self._first_head_start_s * HEAD_START_GROWTH**shared_crashes
-        if head_start_s > HEAD_START_MAX_S:
+        head_start_s = min(head_start_s, HEAD_START_MAX_S)
+        if shared_crashes >= SHARED_CRASHES_MAX:
             suspect = _Suspect(0, None, record)
         elif started_ms is not None:
             suspect = _Suspect(1 + started_ms, head_start_s, record)
