@@ -65,6 +65,16 @@ def start_suspect(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def get_suspicion(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+
+    def check(suspicion: Any) -> None:
+        assert suspicion == (0, 0)
+
+    return task_data.get_suspicion(shard.enqueue()), check
+
+
+@case
 def end_hold(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The task runs, and is no longer held."""
     shard.enqueue()

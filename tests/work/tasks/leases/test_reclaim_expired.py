@@ -112,6 +112,10 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
     task = shard.task(task_id)
     assert (task.reason, task.crashes) == ("poison", 3 + SHARED_CRASHES_MAX)
 
+    shard.requeue(task_id)
+    shard.claim_only()
+    assert shard.run(get_suspicion(task_id)) == (0, 0), "a retry starts afresh"
+
 
 def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:
     """The reply to its claim was lost, so it never knew of the task."""
