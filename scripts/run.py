@@ -23,6 +23,7 @@ PROGRAMS: Final = {
     "mutate": "checks.mutate",
     "bench": "benchmarks.main",
     "bench-calls": "benchmarks.calls.benchmark",
+    "swarm": "benchmarks.swarm.benchmark",
     "compare-peers": "benchmarks.comparisons.compare_peers",
     "compare-durable": "benchmarks.comparisons.compare_durable",
     "compare-rq": "benchmarks.comparisons.compare_rq",

@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -125,6 +126,22 @@ def pss_mb(pid: int) -> float:
     except OSError:
         return 0.0
     return sum(int(row.split()[1]) for row in rows if row.startswith("Pss:")) / 1024
+
+
+def peak_rss_kb(pid: int) -> float:
+    """The most resident memory that a process has had, in kB; 0 without /proc."""
+    try:
+        rows = Path(f"/proc/{pid}/status").read_text().splitlines()
+    except OSError:
+        return 0.0
+    return sum(int(row.split()[1]) for row in rows if row.startswith("VmHWM:")) * 1.024
+
+
+def reset_peak_rss(pid: int) -> float:
+    """Lowers `peak_rss_kb` to the memory that the process has now, and returns that."""
+    with suppress(OSError):
+        Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return peak_rss_kb(pid)
 
 
 def cpu_seconds(pid: int) -> float:

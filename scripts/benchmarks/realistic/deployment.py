@@ -53,9 +53,11 @@ class Deployment(ExitStack):
             self.url = f"redis://127.0.0.1:{port}/0"
         self.callback(self.processes.kill_all)
 
-    def start_worker(self, *options: str, python: str = sys.executable) -> BenchmarkProcess:
+    def start_worker(
+        self, *options: str, python: str = sys.executable, agents: str = application.__file__
+    ) -> BenchmarkProcess:
         """Starts a worker that has default settings apart from `options`, and logs to a file."""
-        command = [python, "-P", "-m", "coordq", "worker", application.__file__, *options]
+        command = [python, "-P", "-m", "coordq", "worker", agents, *options]
         worker = self.processes.start(f"worker-{len(self._workers)}", [*command, "--url", self.url])
         self._workers.append(worker)
         return worker
@@ -64,14 +66,14 @@ class Deployment(ExitStack):
         """Runs a task, and returns its result."""
         return self.client.tasks.run(task, arguments, wait_timeout=TIMEOUT_S)
 
-    def wait_for_idle_processes(self, amount: int) -> None:
+    def wait_for_idle_processes(self, amount: int, *, within_s: float = 60.0) -> None:
         """Returns once so many worker processes wait for tasks."""
         command = self._server.raw.command
 
         def count() -> int:
             return sum(command("ZCARD", key) for key in command("KEYS", "*}:idle:*"))
 
-        wait_until(lambda: count() >= amount, f"{amount} processes are idle")
+        wait_until(lambda: count() >= amount, f"{amount} processes are idle", within_s=within_s)
 
     def drain(self) -> None:
         """Returns once all tasks have succeeded."""
