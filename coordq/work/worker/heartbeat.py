@@ -66,6 +66,8 @@ from coordq.work.worker.shared_claim_table import ClaimRecord
 CHUNK: Final = 500
 """The maximum number of claims in one heartbeat call."""
 RETRY_S: Final = 0.3
+LARGE_BEAT_PATIENCE: Final = 1.5
+"""How many times longer than a small beat a beat with several pages may take."""
 CHECK_EVERY: Final = 3
 """Every third heartbeat also asks Redis when the next lease of any worker expires.
 
@@ -213,8 +215,11 @@ class Heartbeat:
         ]
         pages = list(chunks(claims, CHUNK)) or [[]]  # an idle worker sends one call too
         await self._keep_connections(shard, len(pages))
+        # A timeout replaces the connections. That cures a dead one, but makes a busy Redis read all
+        # pages again, so a large beat waits nearly as long as the children do.
+        timeout_s = self._timeout_s if len(pages) == 1 else LARGE_BEAT_PATIENCE * self._timeout_s
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(timeout_s):
                 if not await self._send_brief_beat(shard, claims):
                     await self._send_full_beat(shard, pages)
         except SchemaMismatch:

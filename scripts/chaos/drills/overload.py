@@ -29,10 +29,10 @@ PERIOD_S: Final = 0.1
 """Redis is stopped and continued once in this time, as by the CPU quota of a container."""
 START_S: Final = 120
 BUGS: Final = {
-    "pages-share-a-connection": PlantedBug(
+    "pages-take-turns": PlantedBug(
         "coordq/work/worker/heartbeat.py",
-        "zip(state.connections[1:], pages[1:], strict=True)",
-        "[(self.engine.shared(shard), page) for page in pages[1:]]",
+        "start_awaited(call) for call in calls]",
+        "start_awaited(asyncio.sleep(0, await call)) for call in calls]",
         frozenset(),
     )
 }
@@ -156,7 +156,7 @@ def main() -> int:
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--slots", type=int, default=4000, help="the concurrency of each worker")
-    parser.add_argument("--share", type=float, default=0.04, help="of the time that Redis runs")
+    parser.add_argument("--share", type=float, default=0.05, help="of the time that Redis runs")
     parser.add_argument("--lease", type=float, default=5, help="in seconds")
     parser.add_argument("--timeout", type=float, default=300, help="in seconds, for each kind")
     parser.add_argument("--plant-bug", choices=BUGS, help="check that the drill notices it")
