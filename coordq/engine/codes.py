@@ -183,6 +183,8 @@ class FLAG:
     """The task is a suspect that waits for its turn, or runs beside other suspects."""
     STARTED_SUSPECT: Final = "R"
     """The task is a suspect, and its turn has come."""
+    SURVIVED: Final = "V"
+    """The task is a suspect whose previous run ended without a crash, for example in a wait."""
     SHARED_CRASH: Final = "X"
     """Occurs once for each time that the task has crashed beside other suspects."""
     WAS_PUT_BACK: Final = "q"

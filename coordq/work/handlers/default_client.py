@@ -158,7 +158,8 @@ def _open_client() -> None:
             _last_outage = copy(error)
             raise
         client.engine.uses_default_url = _uses_default_url(options)
-        _sync_clients[None] = client
+        if _sync_clients.setdefault(None, client) is not client:
+            client.close()
 
 
 async def get_async_client() -> AsyncClient:

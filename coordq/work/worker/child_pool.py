@@ -131,7 +131,6 @@ class ChildPool:
         self._consumer_numbers = [0] * self.settings.processes
         self._confirmed = [(0, 0)] * self.engine.shards
         """The last arguments of `confirm` for each shard, which a new child needs too."""
-        """For each shard, when its last answered heartbeat was sent, in monotonic nanoseconds."""
         self._background = BackgroundTasks(self.on_failure)
         self._restarts = BackgroundTasks(self.on_failure)
         self.children: list[ChildProcess] = []
@@ -142,8 +141,8 @@ class ChildPool:
         """The most recent reason why a child could not start, or ""."""
         self._exited = ChildPoolTotals()
         """The total counters of all children that have exited."""
-        self._suspect_lock = anonymous_file()
-        weakref.finalize(self, os.close, self._suspect_lock)
+        self._suspect_file = anonymous_file()
+        weakref.finalize(self, os.close, self._suspect_file)
 
     # -- Starting child processes ------------------------------------------------------------------
 
@@ -178,7 +177,7 @@ class ChildPool:
         for shard, (moment_ns, claim_until_ns) in enumerate(self._confirmed):
             claim_table.confirm(shard, moment_ns, claim_until_ns)
         claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
-        claim_table.put(CounterField.SUSPECT_LOCK, self._suspect_lock)
+        claim_table.put(CounterField.SUSPECT_FILE, self._suspect_file)
         child = await self.spawn(
             self.settings,
             worker=self.worker,

@@ -118,7 +118,7 @@ class ChildProcess:
         inherited = (theirs.fileno(), claim_table.fd)
         module = MODULE if settings.rq is None else RQ_MODULE
         command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
-        descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_LOCK))
+        descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_FILE))
         child._process = start_process(command, descriptors, settings)
         theirs.close()
         child._ipc = IPCConnection(ours)

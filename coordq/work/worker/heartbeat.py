@@ -112,7 +112,7 @@ class _ShardState:
     fastest_s: float = math.inf
     """The duration of the fastest beat, which measures the distance to Redis without its load."""
     is_overloaded: bool = False
-    """Whether the last answered beat was slow, and had claims to renew."""
+    """Whether the last beat was slow or timed out, and had claims to renew."""
     has_expired_leases: bool = False
     lost_claims: set[str] = field(default_factory=set)
     """The claims that the last full beat reported as lost."""
@@ -180,6 +180,7 @@ class Heartbeat:
                 is_answered = await self._beat(shard)
                 pause_s = self.settings.beat_s if is_answered else RETRY_S
                 due_s = began + pause_s * random.uniform(0.98, 1.02)
+                # Reclaiming finds out when the next lease expires, so give it until the next beat.
                 await state.reclaiming.wait(due_s - clock.monotonic())
                 # If any worker's lease expires before the next heartbeat is due, send the heartbeat
                 # at that moment, so that the task is reclaimed at once.
@@ -229,6 +230,10 @@ class Heartbeat:
         except (CoordqError, TimeoutError) as error:
             state.schedule.interrupt()
             state.outage.failed(error)
+            # When Redis is back, a heartbeat has to begin the grace period before any reclaiming.
+            state.reclaiming.cancel()
+            if claims and isinstance(error, TimeoutError):
+                self._set_overloaded(shard, timeout_s, is_overloaded=True)
             return False
         state.outage.answered()
         return True
@@ -387,8 +392,10 @@ class Heartbeat:
         claim_until_s = 0.0 if is_slow else next_beat_s + allowed_s
         state.confirmed_ns = int(renewed_s * 1e9)
         self.child_pool.confirm(shard, state.confirmed_ns, int(claim_until_s * 1e9))
+        self._set_overloaded(shard, took_s, is_overloaded=is_slow and bool(claims))
 
-        is_overloaded = is_slow and bool(claims)
+    def _set_overloaded(self, shard: int, took_s: float, *, is_overloaded: bool) -> None:
+        state = self._shards[shard]
         if is_overloaded and not state.is_overloaded:
             _log.warning(
                 "overloaded: a heartbeat to shard %d took %s. Running tasks continue, "

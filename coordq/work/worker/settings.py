@@ -45,7 +45,7 @@ class WorkerSettings:
     concurrency: int = 16
     """The number of tasks that each child runs at once. Use 1 or 2 for CPU-bound handlers."""
     threads: int = 0
-    """The size of each child's pools for sync handlers and `to_thread`. 0 means `concurrency`."""
+    """Each child's threads for sync handlers, and more for `to_thread`. 0 means `concurrency`."""
     max_cached_runs: int = 200
     """How many waiting runs a child keeps in memory; with 0, each wait is followed by a replay."""
     queues: WeightedQueues = ()

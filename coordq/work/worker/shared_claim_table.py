@@ -68,7 +68,7 @@ _EMPTY: Final = bytes(ROW_SIZE)
 class CounterField(IntEnum):
     """The indexes of the 64-bit fields in the claim table's header.
 
-    The parent writes MAGIC, ROWS, SHARDS, CONSUMER and SUSPECT_LOCK, and the child the others.
+    The parent writes MAGIC, ROWS, SHARDS, CONSUMER and SUSPECT_FILE, and the child the others.
     """
 
     MAGIC = 0
@@ -103,7 +103,7 @@ class CounterField(IntEnum):
     """
     PROCESS_GROUP = 13
     """The process group of a running RQ job, which must not outlive the child; 0 for none."""
-    SUSPECT_LOCK = 14
+    SUSPECT_FILE = 14
     """The descriptor of the file for `SuspectTurns`."""
     MESSAGES_ENDED = 15
     """The number of listener runs that have ended, with any outcome."""

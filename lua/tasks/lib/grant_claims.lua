@@ -111,7 +111,9 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     task.worker = worker
     if task.flags ~= FLAG.NONE then
       remove_flag(task, '[' .. FLAG.LEFT_TO_WORKERS .. FLAG.CACHED .. ']')
-      remove_flag(task, '[' .. FLAG.NOT_ALONE .. FLAG.STARTED_SUSPECT .. ']')
+      remove_flag(task, '[' .. FLAG.NOT_ALONE .. FLAG.SURVIVED .. ']')
+      -- A crash would have removed this flag; see tasks/lib/release_claim.
+      if remove_flag(task, FLAG.STARTED_SUSPECT) then add_flag(task, FLAG.SURVIVED) end
       -- Whatever has reset the count of crashes, such as a requeue, resets the shared ones too.
       if task.crashes == 0 then remove_flag(task, FLAG.SHARED_CRASH) end
     end

@@ -53,8 +53,8 @@ local function release_claim(task, what, crashed)
   elseif crashed and has_started then
     task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. FLAG.SHARED_CRASH
   elseif not has_started and shared_crashes < SHARED_CRASHES_MAX then
-    -- The process has died without this task's help. The maximum is kept, so that several culprits
-    -- cannot excuse each other for ever.
+    -- The task was still waiting for its turn, so it has not caused this end of its process. A
+    -- task that has reached the maximum keeps it, and will run alone.
     remove_flag(task, FLAG.SHARED_CRASH)
   end
   local fence = task.fence

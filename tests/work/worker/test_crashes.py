@@ -129,6 +129,13 @@ async def healthy(number: int) -> None:
 async def listen(body: int) -> None:
     await work(body)
 
+@agent.task(max_attempts=1)
+async def resuming(ctx: Context) -> None:
+    await ctx.step("first", work, 0)
+    await ctx.sleep(3)
+    (folder / "resumed").touch()
+    await ctx.step("second", asyncio.sleep, 3600)
+
 @agent.task
 async def deadly(ctx: Context) -> None:
     (folder / f"deadly-{os.getpid()}").touch()
@@ -173,6 +180,26 @@ def test_suspects_run_together_again_and_survive_further_crashes(
         worker.wait_for("serves:", times=children)
 
     wait_for_long_runs(worker, tmp_path, 4)
+
+
+def test_a_suspect_that_resumes_after_a_wait_does_not_run_as_the_only_suspect(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """It would make others wait for its head start, and take the blame for the next crash."""
+    worker = start_long_runs(new_worker, tmp_path)
+    handle = client.tasks.enqueue("resuming")
+    for children in (2, 3):
+        wait_for_long_runs(worker, tmp_path, 1)
+        worker.signal(signal.SIGKILL, pid=worker.children()[-1])
+        worker.wait_for("serves:", times=children)
+    (tmp_path / "gate").touch()
+    wait_until((tmp_path / "resumed").exists, what="the run after the wait")
+
+    (tmp_path / "resumed").unlink()
+    worker.signal(signal.SIGKILL, pid=worker.children()[-1])
+
+    wait_until(lambda: (tmp_path / "resumed").exists() or handle.describe().state == "failed")
+    assert (handle.describe().state, handle.describe().crashes) == ("running", 2)
 
 
 @pytest.mark.long

@@ -105,7 +105,7 @@ class Settlement:
     """One action, such as an ack or a nack, for a group's messages from one stream."""
 
     action: str
-    """A `SETTLEMENT` constant, such as ACK or NACK. Only workers use DEFER and RUN_ALONE."""
+    """A `SETTLEMENT` constant, such as ACK. Only workers use DEFER, RUN_ALONE and RUN_SHARED."""
     group: str
     place: str
     entries: tuple[tuple[str, int], ...]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import new_id, shard_of
 from coordq.engine.call import Call
@@ -32,9 +32,25 @@ def checkpoint(
     return Call("tasks/checkpoint", shard_of(claim_key), args, was_written)
 
 
-def get_suspicion(task_id: str) -> Call[tuple[int, int]]:
-    """Reads how often a task has crashed beside other suspects, and when its last run began."""
-    return Call("tasks/get_suspicion", shard_of(task_id), (task_id,), tuple)
+class Suspicion(NamedTuple):
+    """What decides when a task that is suspected of causing crashes gets its turn."""
+
+    shared_crashes: int
+    """How often the task has crashed beside other suspects."""
+    started_ms: int
+    """When its previous run began, or 0."""
+    has_survived: bool
+    """Whether that run ended without a crash."""
+
+
+def get_suspicion(task_id: str) -> Call[Suspicion]:
+    """Reads the `Suspicion` of a claimed task."""
+
+    def read(reply: Any) -> Suspicion:
+        shared_crashes, started_ms, survived = reply
+        return Suspicion(shared_crashes, started_ms, survived == 1)
+
+    return Call("tasks/get_suspicion", shard_of(task_id), (task_id,), read)
 
 
 def start_suspect(claim_key: str, *, is_alone: bool = True) -> Call[bool]:

@@ -318,6 +318,7 @@ class ChildMain:
             handler_key=handlers.key_of if handlers.shared else None,
             times=times,
             on_failure=self._on_failure,
+            processes=settings.processes,
             max_cached_runs=settings.max_cached_runs,
             agent_counters=AgentCounterTable(keys_by_agent),
         )

@@ -42,14 +42,14 @@ class TemplateProcess:
     have closed that socket.
     """
 
-    def __init__(self, settings: WorkerSettings, *, worker: str, suspect_lock: int) -> None:
+    def __init__(self, settings: WorkerSettings, *, worker: str, suspect_file: int) -> None:
         self.requests, their_requests = socket.socketpair()
         self.requests.setblocking(False)  # noqa: FBT003 - the name says what it is
         ours, theirs = socket.socketpair()
         with theirs, their_requests:
             inherited = (theirs.fileno(), their_requests.fileno())
             command = [sys.executable, "-P", "-m", MODULE, worker, *map(str, inherited)]
-            self._process = start_process(command, (*inherited, suspect_lock), settings)
+            self._process = start_process(command, (*inherited, suspect_file), settings)
         self.pid = self._process.pid
         self._ipc: IPCConnection[ParentCommand, ChildEvent] = IPCConnection(ours)
         self._ipc.send(start_command(settings, worker))
@@ -147,8 +147,8 @@ class TemplateProcesses:
             with suppress(OSError):  # The template may have just died.
                 return ForkedChild(self._current, **identity)
         self.retire()
-        suspect_lock = identity["claim_table"].get(CounterField.SUSPECT_LOCK)
-        template = TemplateProcess(settings, worker=identity["worker"], suspect_lock=suspect_lock)
+        suspect_file = identity["claim_table"].get(CounterField.SUSPECT_FILE)
+        template = TemplateProcess(settings, worker=identity["worker"], suspect_file=suspect_file)
         self._current = template
         self._running.add(template)
         self._background.start(self._watch(template))

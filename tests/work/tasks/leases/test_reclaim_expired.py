@@ -100,9 +100,10 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
 
     for turns in [(), (), (False,), (True, False), (False, False)]:
         crash(*turns)
-    shared_crashes, started_ms = shard.run(get_suspicion(task_id))
+    shared_crashes, started_ms, has_survived = shard.run(get_suspicion(task_id))
     assert (shard.state(task_id), shard.task(task_id).crashes, shared_crashes) == ("ready", 2, 3)
     assert started_ms > 0
+    assert not has_survived
 
     crash()
     assert shard.run(get_suspicion(task_id))[0] == 0, "it had not started, so it was not the cause"
@@ -114,7 +115,7 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
 
     shard.requeue(task_id)
     shard.claim_only()
-    assert shard.run(get_suspicion(task_id)) == (0, 0), "a retry starts afresh"
+    assert shard.run(get_suspicion(task_id)) == (0, 0, False), "a retry starts afresh"
 
 
 def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:

@@ -10,6 +10,9 @@ that started last go first, since the culprit is probably among them. Each crash
 suspects, until the culprit is first and crashes within its head start. A suspect that still waited
 during a crash was not its cause, so Redis forgets that suspect's shared crashes.
 
+An agent may suspend and resume many times. If its previous run ended without a crash, it resumes
+without a head start, and does not count as running alone.
+
 The turns cover all children of a worker, because one suspect can get the whole container killed.
 The children lock bytes of a file that they all inherit, and the kernel unlocks those of a dead one.
 """
@@ -31,7 +34,7 @@ from coordq.base.background_tasks import BackgroundTasks, wait_for_event
 SUSPECT_CRASHES: Final = 2
 """The number of crashes after which a task is a suspect."""
 FIRST_ROUND_S: Final = 10.0
-"""How long it takes to fill all slots of a child with suspects that have had no shared crash."""
+"""How long it takes to fill all slots of a worker with suspects that have had no shared crash."""
 HEAD_START_GROWTH: Final = 3
 HEAD_START_MAX_S: Final = 600.0
 SHARED_CRASHES_MAX: Final = 10
@@ -47,6 +50,8 @@ _RUNNING_BYTE: Final = 1
 _RANK_BYTES: Final = 2
 """Each child locks the byte at this offset plus the highest rank among its waiting suspects."""
 _TO_THE_END: Final = 0
+_LOWEST_SHARED_RANK: Final = 1
+"""Suspects of a lower rank never start beside another one."""
 _TIME_BITS: Final = 43
 """Enough for a Unix time in milliseconds."""
 
@@ -70,7 +75,7 @@ class SuspectTurns:
 
     Args:
         fd: The descriptor of the file that the children share, or 0 if there are no other children.
-        slots: The child's concurrency.
+        slots: The number of slots in all children, since they take turns too.
     """
 
     def __init__(self, fd: int, *, slots: int, tasks: BackgroundTasks) -> None:
@@ -84,20 +89,28 @@ class SuspectTurns:
 
     @asynccontextmanager
     async def turn(
-        self, record: RecordStart, *, shared_crashes: int, started_ms: int | None = None
+        self,
+        record: RecordStart,
+        *,
+        shared_crashes: int,
+        started_ms: int | None = None,
+        has_survived: bool = False,
     ) -> AsyncIterator[None]:
         """Waits for a suspect's turn. The block must last until Redis has the suspect's outcome.
 
         Args:
             record: Called before the suspect starts, and again if it stops being alone.
             started_ms: When a task last started as a suspect, or 0. Messages have no such record.
+            has_survived: Whether the task's previous run ended without a crash.
         """
         head_start_s = self._first_head_start_s * HEAD_START_GROWTH**shared_crashes
         head_start_s = min(head_start_s, HEAD_START_MAX_S)
         if shared_crashes >= SHARED_CRASHES_MAX:
             suspect = _Suspect(0, None, record)
+        elif has_survived:
+            suspect = _Suspect(_LOWEST_SHARED_RANK, 0.0, record)
         elif started_ms is not None:
-            suspect = _Suspect(1 + started_ms, head_start_s, record)
+            suspect = _Suspect(_LOWEST_SHARED_RANK + 1 + started_ms, head_start_s, record)
         else:
             # Messages go before tasks, and those with the most crashes first. Ties are broken at
             # random, so that a crash spares half of them on average.
@@ -137,8 +150,8 @@ class SuspectTurns:
 
     async def _start_next(self) -> None:
         """Starts the next suspect, and returns when another one may start."""
-        is_alone = not self._any_runs()
         suspect = self._waiting.pop()
+        is_alone = suspect.head_start_s != 0 and not self._any_runs()
         self._running.add(suspect)
         self._publish()
         await suspect.record(is_alone)
@@ -146,10 +159,15 @@ class SuspectTurns:
         await wait_for_event(suspect.ended, suspect.head_start_s)
         # Leave it alone while no other suspect waits, so that a late crash can convict it too.
         while is_alone and not suspect.ended.is_set():
-            if self._waiting or self._is_locked_elsewhere(_RANK_BYTES, _TO_THE_END):
+            if self._another_wants_to_start():
                 await suspect.record(False)  # noqa: FBT003 - see RecordStart
                 return
             await wait_for_event(suspect.ended, GATHER_S)
+
+    def _another_wants_to_start(self) -> bool:
+        if self._waiting and self._waiting[-1].rank >= _LOWEST_SHARED_RANK:
+            return True
+        return self._is_locked_elsewhere(_RANK_BYTES + _LOWEST_SHARED_RANK, _TO_THE_END)
 
     def _any_runs(self) -> bool:
         return bool(self._running) or self._is_locked_elsewhere(_RUNNING_BYTE, 1)

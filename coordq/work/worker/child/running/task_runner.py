@@ -94,6 +94,7 @@ class TaskRunner:
         times: TimeAccounting,
         agent_counters: AgentCounterTable,
         on_failure: Callable[[BaseException], None],
+        processes: int = 1,
         max_cached_runs: int = 0,
         handler_key: Callable[[Claim], str] | None = None,
     ) -> None:
@@ -117,7 +118,9 @@ class TaskRunner:
         self._times = times
         self._agent_counters = agent_counters
         self.suspect_turns = SuspectTurns(
-            claim_table.get(CounterField.SUSPECT_LOCK), slots=slots.size, tasks=self._tasks
+            claim_table.get(CounterField.SUSPECT_FILE),
+            slots=slots.size * processes,
+            tasks=self._tasks,
         )
         self.cache = RunCache(
             engine, max_cached_runs, active_claims=slots.active, end_claim=self._end_cached_claim
@@ -284,14 +287,18 @@ class TaskRunner:
         """Runs a task that is suspected of causing crashes, when its turn has come."""
         claim = active.claim
         try:
-            shared_crashes, started_ms = await self._engine.run(get_suspicion(claim.id))
+            suspicion = await self._engine.run(get_suspicion(claim.id))
         except CoordqError as error:
             _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
-            reason = f"it could not be started: {error}"
-            self._finish(active, outcomes.snoozed(claim, INPUTS_RETRY_S, because=reason))
+            self._postpone_suspect(active, str(error))
             return
         record = partial(self._record_suspect, active)
-        turn = self.suspect_turns.turn(record, shared_crashes=shared_crashes, started_ms=started_ms)
+        turn = self.suspect_turns.turn(
+            record,
+            shared_crashes=suspicion.shared_crashes,
+            started_ms=suspicion.started_ms,
+            has_survived=suspicion.has_survived,
+        )
         async with turn:
             # Load the inputs only now, because loading them may be what crashes the process.
             if not active.ended and needs_inputs(claim):
@@ -315,8 +322,15 @@ class TaskRunner:
         active.running_phase = ClaimPhase.SUSPECT if is_alone else ClaimPhase.RUNNING
         if active.started_at:
             self._slots.set_phase(active, active.running_phase, deadline_ns=active.deadline_ns)
+        elif is_held is None:
+            self._postpone_suspect(active, "Redis rejected the record of its start")
         elif not is_held:
             self.cancel(active, LOST)
+
+    def _postpone_suspect(self, active: ActiveClaim, cause: str) -> None:
+        if not active.ended:
+            reason = f"it could not be started: {cause}"
+            self._finish(active, outcomes.snoozed(active.claim, INPUTS_RETRY_S, because=reason))
 
     async def _run(self, active: ActiveClaim) -> None:  # noqa: C901 - calls would cost time
         """Runs the handler, sends its remaining output, and commits its outcome."""
