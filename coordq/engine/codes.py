@@ -187,6 +187,8 @@ class FLAG:
     """The task is a suspect whose previous run ended without a crash, for example in a wait."""
     SHARED_CRASH: Final = "X"
     """Occurs once for each time that the task has crashed beside other suspects."""
+    DOUBTFUL_CRASH: Final = "Y"
+    """Occurs once for each crash as the only suspect, if other tasks may have run beside it."""
     WAS_PUT_BACK: Final = "q"
     """`put-backs:<id>` counts how often the task was requeued without using an attempt."""
     BEGUN_BY_WORKER: Final = "B"

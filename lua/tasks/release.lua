@@ -3,7 +3,8 @@ tasks/release: releases claims at once, because their holder is shutting down or
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  reason    "shutdown", or "crash", which counts as a crash for each task
+ARGV[1]  reason    "shutdown"; "crash", which counts as a crash for each task; or "lone-crash",
+                   which also says that nothing else ran in the process
 ARGV[2]  claimants space-separated names, as passed to tasks/claim. The last batch claimed under
                    each name is released too, in case its reply never arrived
 ARGV[3...] claims  the claims to release, each as "<task ID>|<fencing token>"
@@ -26,7 +27,8 @@ only after the last page. A page ends when release_claim has used up the work bu
 --- @include tasks/lib/release_claim
 -- The cursor's value is ignored. Every call starts from the first claim, and skips the claims that
 -- were already released.
-local crash = ARG.reason == 'crash'
+local was_only_task = ARG.reason == 'lone-crash'
+local crash = was_only_task or ARG.reason == 'crash'
 local members = { unpack(ARGV, ARG_INDEX.claims, #ARGV - 1) }
 local grant_keys = {}
 for claimant in string.gmatch(ARG.claimants, '[^ ]+') do
@@ -46,7 +48,7 @@ for _, member in ipairs(members) do
     local id = string.sub(member, 1, LENGTH.ID)
     local task = load_record(id)
     if task and task.state == STATE.RUNNING then
-      release_claim(task, crash and 'crashed' or 'released', crash)
+      release_claim(task, crash and 'crashed' or 'released', crash, was_only_task)
       released[#released + 1] = member
     elseif not task then
       add_unreadable_dead_letter(id)

@@ -25,7 +25,7 @@ from coordq.work.tasks.history.model import TaskSummary, summary_as_task
 from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step
 from coordq.work.tasks.options.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
-from coordq.work.tasks.options.spec import read_requirement
+from coordq.work.tasks.options.spec import SUSPECT_CRASHES, read_requirement
 from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 from coordq.work.tasks.stored_waits import open_conditions
 
@@ -385,6 +385,8 @@ def _explain_running(task: Task) -> str:
         )
     if task.name == VERDICT and task.progress:
         return f"It waits for judges. {task.progress.get('message', '')}{asked}"
+    if task.crashes >= SUSPECT_CRASHES:
+        asked += " It was in several crashes, so it is a suspect, and may be waiting for its turn."
     return (
         f"It is running on {task.worker}, attempt {task.attempt}; "
         f"lease: {format_duration(left)} left.{asked}"

@@ -28,7 +28,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import read_as
-from coordq.base.wording import pluralize
+from coordq.base.wording import join_names, pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.work.process.redis_outages import call_until_answered
@@ -319,10 +319,10 @@ class ChildPool:
             # letters.
             if suspects:
                 ids = sorted(member.partition("|")[0] for member in suspects)
-                tasks += f", with a crash counted for {', '.join(ids)}"
+                tasks += f", with a crash counted for {join_names(ids)}"
             _log.warning("%s %s: releasing %s", child.label, how, tasks)
             self._background.start(self._release_late_grants(child))
-            await self._release(child, claims, suspects)
+            await self._release(child, claims, suspects, ran_alone=runs == 1)
             self._report_crash(child, how)
         if child.slots_report:
             self._reserve_slots(child.index)
@@ -357,7 +357,7 @@ class ChildPool:
         return ended
 
     async def _release(
-        self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str]
+        self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str], *, ran_alone: bool
     ) -> None:
         """Releases a dead child's claims, and counts a crash for the claim keys in `suspects`.
 
@@ -366,11 +366,12 @@ class ChildPool:
         among those.
         """
         claimants = claimant_names(child.name)
+        reason = "lone-crash" if ran_alone else "crash"
         for shard in range(self.engine.shards):
             on_shard = [claim.member for claim in claims if shard_of(claim.member) == shard]
             blamed = [member for member in on_shard if member in suspects]
             for page in chunks(blamed, SMALL_PAGE):
-                await self.call_until_answered(release(shard, page, reason="crash"))
+                await self.call_until_answered(release(shard, page, reason=reason))
             others = [member for member in on_shard if member not in suspects]
             # Call `release` at least once, even with an empty list. Redis may have granted claims
             # whose reply never reached the child, and those must be released too.
@@ -380,7 +381,7 @@ class ChildPool:
 
     async def _release_late_grants(self, child: ChildProcess) -> None:
         await asyncio.sleep(LATE_GRANTS_S)
-        await self._release(child, claims=[], suspects=set())
+        await self._release(child, claims=[], suspects=set(), ran_alone=False)
 
     async def _restart(self, child: ChildProcess) -> None:
         """Replaces a dead child, with exponential backoff if children keep dying early."""

@@ -204,8 +204,7 @@ class ChildProcess:
     def crash_suspects(self, claims: list[ClaimRecord], exit_code: int) -> set[str]:
         """Returns the keys of the claims that are blamed for the child's exit.
 
-        If a task suspected of earlier crashes was running alone, only that task is blamed.
-        Otherwise all running tasks are.
+        These are all running tasks, unless the cause is known or a suspect message ran alone.
         """
         if self.blamed is not None:
             return set(self.blamed)
@@ -213,8 +212,7 @@ class ChildProcess:
             return set()
         if self.claim_table.get(CounterField.SUSPECT_MESSAGE):
             return set()
-        suspects = {claim.member for claim in claims if claim.phase is ClaimPhase.SUSPECT}
-        return suspects or {claim.member for claim in claims if claim.phase is ClaimPhase.RUNNING}
+        return {claim.member for claim in claims if claim.phase is ClaimPhase.RUNNING}
 
     async def wait(self) -> int:
         """Waits for the child to exit. Returns the exit code, which is negative for a signal."""

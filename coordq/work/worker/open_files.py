@@ -29,9 +29,10 @@ def raise_limit(concurrency: int) -> None:
     if soft < needed:
         _log.warning(
             "a process may open only %d files, but --concurrency %d can need %d. Raise the hard "
-            "limit (`ulimit -Hn`, or LimitNOFILE in systemd), or use more --processes with a lower "
-            "--concurrency",
+            "limit to %d (`ulimit -Hn`, or LimitNOFILE in systemd), or use more --processes with a "
+            "lower --concurrency",
             soft,
             concurrency,
             needed,
+            2 * needed,
         )

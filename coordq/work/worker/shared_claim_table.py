@@ -122,11 +122,6 @@ class ClaimPhase(IntEnum):
     WAITING = 0
     """The handler has not started, or has ended."""
     RUNNING = 1
-    SUSPECT = 2
-    """The handler is running, and its task is the only suspect that runs in the worker.
-
-    If the child crashes now, its other running tasks are not blamed.
-    """
 
 
 @dataclass(frozen=True, slots=True)

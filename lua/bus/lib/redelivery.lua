@@ -26,7 +26,7 @@ end
 -- dead-lettered for a crash that another message may have caused. It is blamed only if it crashes a
 -- worker while running alone.
 local function count_crash(note, deliveries, deliveries_max)
-  -- Must match the constants in coordq/work/worker/child/claiming/suspect_turns.py.
+  -- Must match the constants of the same names in coordq/work.
   local SUSPECT_CRASHES = 2
   local SHARED_CRASHES_MAX = 10
   if note.state == SUSPICION.NONE then

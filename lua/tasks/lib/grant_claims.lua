@@ -27,7 +27,7 @@ if each task has both its own tenant and its own limit key.
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
 --- @include tasks/lib/tenant_fairness
--- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_turns.py.
+-- Must match SUSPECT_CRASHES in coordq/work/tasks/options/spec.py.
 local SUSPECT_CRASHES = 2
 
 -- Returns the record `text` with its full arguments. Large arguments are stored in the key p:<id>,
@@ -114,8 +114,10 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
       remove_flag(task, '[' .. FLAG.NOT_ALONE .. FLAG.SURVIVED .. ']')
       -- A crash would have removed this flag; see tasks/lib/release_claim.
       if remove_flag(task, FLAG.STARTED_SUSPECT) then add_flag(task, FLAG.SURVIVED) end
-      -- Whatever has reset the count of crashes, such as a requeue, resets the shared ones too.
-      if task.crashes == 0 then remove_flag(task, FLAG.SHARED_CRASH) end
+      -- Whatever has reset the count of crashes, such as a requeue, resets the other counts too.
+      if task.crashes == 0 then
+        remove_flag(task, '[' .. FLAG.SHARED_CRASH .. FLAG.DOUBTFUL_CRASH .. ']')
+      end
     end
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)

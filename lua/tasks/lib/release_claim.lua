@@ -11,6 +11,10 @@ added to `crashes` only if the suspect ran alone. If it ran beside other suspect
 another FLAG.SHARED_CRASH instead, which lengthens its next head start. That count is kept apart
 because release 0.4.0 makes a dead letter of any task that it releases with three `crashes`.
 
+A task that is not a suspect may have caused the crash too. Unless the only suspect is known to have
+been the only task, it therefore gets the benefit of the doubt twice, as FLAG.DOUBTFUL_CRASH. By
+then, a task that has shared these crashes has become a suspect itself.
+
 After a crash or an expired lease, a task keeps its permits for a minute and is not charged against
 its rate limits again, so that no limit delays its recovery.
 
@@ -28,35 +32,55 @@ therefore answers "stale" instead of "duplicate".
 --- @include tasks/lib/record
 -- Must match MAX_CRASHES in coordq/work/tasks/options/spec.py.
 local CRASHES_MAX = 3
--- Must match SHARED_CRASHES_MAX in coordq/work/worker/child/claiming/suspect_turns.py.
-local SHARED_CRASHES_MAX = 10
 local REASON_BY_EVENT = {
   released = 'its worker process has ended',
   crashed = 'its worker process has died',
   ['lease-expired'] = 'its lease has expired',
 }
 
+-- Updates a task's counts of crashes at the end of its claim. Returns whether the task had started,
+-- and how many of its earlier crashes are kept in flags instead of `crashes`.
+local function count_crash_of_task(task, crashed, was_only_task)
+  -- Must match SHARED_CRASHES_MAX in coordq/work/worker/child/claiming/suspect_turns.py.
+  local SHARED_CRASHES_MAX = 10
+  local DOUBTFUL_CRASHES_MAX = 2
+  local function repeat_flag(letter)
+    task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. letter
+  end
+  local is_excused = remove_flag(task, FLAG.NOT_ALONE)
+  local had_turn = remove_flag(task, FLAG.STARTED_SUSPECT)
+  local has_started = had_turn or not is_excused
+  local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')
+  local _, doubtful_crashes = string.gsub(task.flags, FLAG.DOUBTFUL_CRASH, '')
+  local is_doubtful = had_turn and not was_only_task and doubtful_crashes < DOUBTFUL_CRASHES_MAX
+  if crashed and not is_excused then
+    if is_doubtful then
+      repeat_flag(FLAG.DOUBTFUL_CRASH)
+    else
+      task.crashes = task.crashes + 1
+    end
+  elseif crashed and has_started then
+    repeat_flag(FLAG.SHARED_CRASH)
+    remove_flag(task, FLAG.DOUBTFUL_CRASH)
+  elseif not has_started and shared_crashes < SHARED_CRASHES_MAX then
+    -- The task was still waiting for its turn, so it has not caused this end of its process. A
+    -- task that has reached the maximum keeps it, and will run alone.
+    remove_flag(task, FLAG.SHARED_CRASH)
+  end
+  return has_started, shared_crashes + doubtful_crashes
+end
+
 -- Takes a running task away from its worker, and makes it ready again or ends it. The caller must
 -- already have removed the lease. `what` is the event type, a key of REASON_BY_EVENT.
-local function release_claim(task, what, crashed)
+-- `was_only_task` is true if nothing else ran in the process that crashed.
+local function release_claim(task, what, crashed, was_only_task)
   -- Charge the call's work budget. Tasks with limits or large records take longer to release.
   local transitions = has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
   change_counter(task.queue, 'running', -1)
   get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
   task.attempt = math.max(0, task.attempt - 1)
-  local is_excused = remove_flag(task, FLAG.NOT_ALONE)
-  local has_started = remove_flag(task, FLAG.STARTED_SUSPECT) or not is_excused
-  local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')
-  if crashed and not is_excused then
-    task.crashes = task.crashes + 1
-  elseif crashed and has_started then
-    task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. FLAG.SHARED_CRASH
-  elseif not has_started and shared_crashes < SHARED_CRASHES_MAX then
-    -- The task was still waiting for its turn, so it has not caused this end of its process. A
-    -- task that has reached the maximum keeps it, and will run alone.
-    remove_flag(task, FLAG.SHARED_CRASH)
-  end
+  local has_started, further_crashes = count_crash_of_task(task, crashed, was_only_task)
   local fence = task.fence
   local worker = task.worker
   if is_worker_child(worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
@@ -67,7 +91,7 @@ local function release_claim(task, what, crashed)
   task.fence = '0'
   if end_if_cancelled(task) then return end
   if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
-    task.crashes = task.crashes + shared_crashes
+    task.crashes = task.crashes + further_crashes
     local message = 'its worker died ' .. task.crashes .. ' times running it'
     end_task(task, STATE.FAILED, reason_json('poison', message), 'poison')
   else

@@ -69,7 +69,7 @@ def get_suspicion(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It only reads."""
 
     def check(suspicion: Any) -> None:
-        assert suspicion == (0, 0)
+        assert suspicion == (0, 0, False)
 
     return task_data.get_suspicion(shard.enqueue()), check
 

@@ -24,6 +24,7 @@ class TaskModel:
     state: TaskState
     attempt: int = 0
     crashes: int = 0
+    doubtful_crashes: int = 0
     fence: int = 0
     is_purged: bool = False
     asked: str = ""

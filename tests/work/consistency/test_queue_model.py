@@ -189,7 +189,7 @@ class QueueMachine(ModelMachine):
             model.is_held = kind == "hold"
         if kind == "continue":
             model.attempt = 0
-            model.crashes = 0
+            model.crashes = model.doubtful_crashes = 0
         if kind == "succeeded":
             self.end(model, TaskState.SUCCEEDED)
         elif kind == "failed":
@@ -228,7 +228,7 @@ class QueueMachine(ModelMachine):
         called_off = [each for each in members if each in running and running[each].asked]
         assert list(beaten.cancelled) == called_off
 
-    @rule(number=any_of, crash=st.sampled_from(("reclaim", "crash", "shutdown")))
+    @rule(number=any_of, crash=st.sampled_from(("reclaim", "crash", "lone-crash", "shutdown")))
     def lose(self, number: int, crash: str) -> None:
         """Let a claim end without an outcome."""
         model = self.pick(number, TaskState.RUNNING)
@@ -246,9 +246,13 @@ class QueueMachine(ModelMachine):
             assert self.shard.release(claim, reason=crash) == 1
         model.attempt -= 1
         model.fence = 0
-        if crash != "shutdown":
+        is_doubtful = model.crashes >= CRASHES_MAX - 1 and crash in {"reclaim", "crash"}
+        if is_doubtful and model.doubtful_crashes < 2:
+            model.doubtful_crashes += 1
+        elif crash != "shutdown":
             model.crashes += 1
         if model.crashes >= CRASHES_MAX and not model.asked:
+            model.crashes += model.doubtful_crashes
             self.end(model, TaskState.FAILED)
         else:
             self.run_again(model, TaskState.READY)
@@ -294,6 +298,7 @@ class QueueMachine(ModelMachine):
         assert answer == "ok"
         model.set_state(TaskState.READY)
         model.attempt, model.crashes, model.fence, model.asked = 0, 0, 0, ""
+        model.doubtful_crashes = 0
         if model.unique:
             self.holders[model.unique] = model.order.id
 

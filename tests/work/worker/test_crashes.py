@@ -203,6 +203,27 @@ def test_a_suspect_that_resumes_after_a_wait_does_not_run_as_the_only_suspect(
 
 
 @pytest.mark.long
+def test_the_only_suspect_is_not_blamed_for_the_crashes_of_a_new_task(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """It has survived an earlier culprit, and still runs when the next one arrives."""
+    worker = start_long_runs(new_worker, tmp_path)
+    innocent = client.tasks.enqueue("healthy", {"number": 0})
+    for children in (2, 3):
+        wait_for_long_runs(worker, tmp_path, 1)
+        worker.signal(signal.SIGKILL, pid=worker.children()[-1])
+        worker.wait_for("serves:", times=children)
+    wait_for_long_runs(worker, tmp_path, 1)
+    assert "it is a suspect" in client.tasks.why(innocent.id)
+
+    deadly = client.tasks.enqueue("deadly")
+    wait_until(lambda: deadly.describe().state == "failed", within=120, what="the dead letter")
+    (tmp_path / "gate").touch()
+
+    assert innocent.result(timeout=60) is None
+
+
+@pytest.mark.long
 def test_a_deadly_task_is_found_among_tasks_that_do_not_end(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

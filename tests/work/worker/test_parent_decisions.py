@@ -50,9 +50,6 @@ def test_crash_is_blamed_on_the_narrowest_cause(children: list[ChildProcess]) ->
     running = hold(child, ClaimPhase.RUNNING)
     assert child.crash_suspects(child.claims(), 1) == {running}
 
-    suspect = hold(child, ClaimPhase.SUSPECT)
-    assert child.crash_suspects(child.claims(), 1) == {suspect}
-
     child.blamed = frozenset()
     assert child.crash_suspects(child.claims(), 1) == set()
 

@@ -58,7 +58,8 @@ from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES, SuspectTurns
+from coordq.work.tasks.options.spec import SUSPECT_CRASHES
+from coordq.work.worker.child.claiming.suspect_turns import SuspectTurns
 from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 

@@ -225,7 +225,8 @@ def release(
         claim_keys: The claims, each as `id|fence`.
         claimants: Also releases the last batch of tasks that each of these claimants claimed. This
             covers a batch whose reply never arrived.
-        reason: "shutdown", or "crash", which counts as a crash of each task.
+        reason: "shutdown"; "crash", which counts as a crash of each task; or "lone-crash", which
+            also says that nothing else ran in the process.
     """
     args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
     return paged("tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])))

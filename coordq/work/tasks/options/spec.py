@@ -37,6 +37,8 @@ MAX_ATTEMPTS: Final = 9
 """The default attempt limit. With the default backoff, the last attempt starts after 127-255 s."""
 MAX_CRASHES: Final = 3
 """The default limit on worker crashes per task. Must match lua/tasks/lib/release_claim.lua."""
+SUSPECT_CRASHES: Final = 2
+"""The number of crashes after which a task or message is suspected of causing them."""
 DEPENDS_ON_MAX: Final = 100
 """The maximum number of dependency IDs stored in a record. The full count is kept separately."""
 

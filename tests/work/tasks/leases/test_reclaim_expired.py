@@ -72,7 +72,7 @@ def test_a_task_is_poisoned_by_its_third_crash(shard: ShardClient) -> None:
 def test_only_the_suspect_that_had_started_is_blamed_for_a_dead_worker(shard: ShardClient) -> None:
     """Nobody is left to say which task ran. Those that waited may be in any number of crashes."""
     ids = [shard.enqueue() for _ in range(3)]
-    for started in (None, None, None, ids[1]):
+    for started in (None, None, None, *[ids[1]] * 3):
         shard.heartbeat()
         claims = shard.claim(3).claims
         assert all(shard.run(start_suspect(one.key)) for one in claims if one.id == started)
@@ -81,7 +81,7 @@ def test_only_the_suspect_that_had_started_is_blamed_for_a_dead_worker(shard: Sh
         shard.reclaim_expired()
 
     found = [(task.state.value, task.crashes) for task in map(shard.task, ids)]
-    assert found == [("ready", 2), ("failed", 3), ("ready", 2)]
+    assert found == [("ready", 2), ("failed", 5), ("ready", 2)]
     assert not any(shard.run(start_suspect(one.key)) for one in claims), "the claims have ended"
 
 
@@ -108,10 +108,10 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
     crash()
     assert shard.run(get_suspicion(task_id))[0] == 0, "it had not started, so it was not the cause"
 
-    for turns in [*[(False,)] * SHARED_CRASHES_MAX, (), (True,)]:
+    for turns in [*[(False,)] * SHARED_CRASHES_MAX, (), *[(True,)] * 3]:
         crash(*turns)
     task = shard.task(task_id)
-    assert (task.reason, task.crashes) == ("poison", 3 + SHARED_CRASHES_MAX)
+    assert (task.reason, task.crashes) == ("poison", 5 + SHARED_CRASHES_MAX)
 
     shard.requeue(task_id)
     shard.claim_only()

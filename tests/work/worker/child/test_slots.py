@@ -56,10 +56,10 @@ def test_waiting_claim_is_marked_until_it_starts(table: SharedClaimTable) -> Non
     assert table.claims()[0].phase is ClaimPhase.WAITING
     assert (active.waiting, active.started_at, active.ended) == (True, 0, False)
 
-    slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=5)
+    slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=5)
 
     (found,) = table.claims()
-    assert (found.phase, found.deadline_ns) == (ClaimPhase.SUSPECT, 5)
+    assert (found.phase, found.deadline_ns) == (ClaimPhase.RUNNING, 5)
 
     slots.set_phase(active, ClaimPhase.WAITING)
     assert table.claims()[0].deadline_ns == 0

@@ -17,9 +17,9 @@ from coordq.engine.async_engine import open_async_engine
 from coordq.engine.codes import DUE
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.options.spec import SUSPECT_CRASHES
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import Slots
-from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.child.running.executor import Executor
@@ -109,7 +109,7 @@ async def test_a_suspect_runs_alone_with_its_inputs(
     client.engine.execute(0, "HSET", checkpoint, "state", "7")
 
     async with started(client, table, agent_of(job)[0], claim) as (_, committed):
-        assert (await committed).body == b'[7,"SUSPECT"]'
+        assert (await committed).body == b'[7,"RUNNING"]'
         assert table.claims()[0].phase is ClaimPhase.WAITING
 
 

@@ -37,10 +37,6 @@ class ActiveClaim:
     task: asyncio.Task[Any] | None = None
     started_at: float = 0.0
     """When the handler started, in monotonic seconds, or 0 if it is not running."""
-    running_phase: ClaimPhase = ClaimPhase.RUNNING
-    """The claim's phase while its handler runs."""
-    deadline_ns: int = 0
-    """When the parent enforces the task's timeout, in monotonic nanoseconds, or 0 for never."""
     took_s: float = 0.0
     """How long the handler ran, once it has ended."""
     outcome: TaskOutcome | None = None

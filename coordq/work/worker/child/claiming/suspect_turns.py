@@ -2,7 +2,8 @@
 
 A *suspect* is a task or message that was running during two crashes, and may have caused them. It
 becomes a dead letter only if it crashes while it runs *alone*, which means that no other suspect of
-the worker runs. A crash beside other suspects is a *shared crash*.
+the worker runs. A crash beside other suspects is a *shared crash*. If tasks that are not
+suspects ran beside it, lua/tasks/lib/release_claim.lua waits for more evidence.
 
 Each suspect gets a head start before the next one starts. The head start is short at first, so all
 suspects soon run together again, and it triples with each shared crash. After a crash, the suspects
@@ -31,8 +32,6 @@ from typing import Final
 
 from coordq.base.background_tasks import BackgroundTasks, wait_for_event
 
-SUSPECT_CRASHES: Final = 2
-"""The number of crashes after which a task is a suspect."""
 FIRST_ROUND_S: Final = 10.0
 """How long it takes to fill all slots of a worker with suspects that have had no shared crash."""
 HEAD_START_GROWTH: Final = 3
@@ -56,7 +55,7 @@ _TIME_BITS: Final = 43
 """Enough for a Unix time in milliseconds."""
 
 RecordStart = Callable[[bool], Awaitable[None]]
-"""Tells Redis and the parent that a suspect runs alone (True), or beside others (False)."""
+"""Records that a suspect runs alone (True), or beside others (False)."""
 
 
 @dataclass(slots=True, eq=False)

@@ -63,12 +63,12 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
     WaitRefused,
 )
+from coordq.work.tasks.options.spec import SUSPECT_CRASHES
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
 from coordq.work.tasks.values import ambiguous_values
 from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.child.backend.context_backend import ContextBackend
 from coordq.work.worker.child.backend.spawn_hooks import SpawnHooks
-from coordq.work.worker.child.claiming.suspect_turns import SUSPECT_CRASHES
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.isolated_process import IsolatedRun, Isolation
 from coordq.work.worker.child.containment.process_exit import exit_fork

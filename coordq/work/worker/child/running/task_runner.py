@@ -36,10 +36,11 @@ from coordq.work.tasks.calls.claim import Claim, ClaimLike, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
+from coordq.work.tasks.options.spec import SUSPECT_CRASHES
 from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
-from coordq.work.worker.child.claiming.suspect_turns import POLL_S, SUSPECT_CRASHES, SuspectTurns
+from coordq.work.worker.child.claiming.suspect_turns import POLL_S, SuspectTurns
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.child.reporting.unset_limits import UnsetLimitCheck
@@ -234,8 +235,8 @@ class TaskRunner:
 
     def _mark_running(self, active: ActiveClaim) -> None:
         active.waiting = False
-        active.deadline_ns = self._deadline_ns(active.claim)
-        self._slots.set_phase(active, active.running_phase, deadline_ns=active.deadline_ns)
+        deadline_ns = self._deadline_ns(active.claim)
+        self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
         """Releases a claim without running it, because the child is draining or at `max_tasks`."""
@@ -316,13 +317,12 @@ class TaskRunner:
                 await asyncio.sleep(POLL_S)
 
     async def _record_suspect(self, active: ActiveClaim, is_alone: bool) -> None:  # noqa: FBT001 - see RecordStart
-        """Tells Redis and the parent that a suspect runs, and whether it runs alone."""
+        """Tells Redis that a suspect runs, and whether it runs alone."""
         call = start_suspect(active.claim.key, is_alone=is_alone)
         is_held = await call_until_answered(self._engine, call, log=_log)
-        active.running_phase = ClaimPhase.SUSPECT if is_alone else ClaimPhase.RUNNING
-        if active.started_at:
-            self._slots.set_phase(active, active.running_phase, deadline_ns=active.deadline_ns)
-        elif is_held is None:
+        if not active.waiting:
+            return
+        if is_held is None:
             self._postpone_suspect(active, "Redis rejected the record of its start")
         elif not is_held:
             self.cancel(active, LOST)
