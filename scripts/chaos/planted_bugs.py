@@ -345,6 +345,8 @@ def copy_code(bug: PlantedBug, folder: Path) -> dict[str, str]:
     if bug.file.endswith(".py"):
         shutil.copytree(Path(coordq.__file__).parent, folder / "coordq")
         variables["PYTHONPATH"] = str(folder)
+        # Otherwise `python -m coordq` would prefer the checkout in the working directory.
+        variables["PYTHONSAFEPATH"] = "1"
     text = (folder / bug.file).read_text(encoding="utf-8")
     assert text.count(bug.correct) == 1, f"{bug.file} has changed: {bug.correct!r}"
     (folder / bug.file).write_text(text.replace(bug.correct, bug.wrong), encoding="utf-8")
