@@ -28,7 +28,7 @@ only after the last page. A page ends when release_claim has used up the work bu
 -- The cursor's value is ignored. Every call starts from the first claim, and skips the claims that
 -- were already released.
 local was_only_task = ARG.reason == 'lone-crash'
-local crash = was_only_task or ARG.reason == 'crash'
+local crash = ARG.reason ~= 'shutdown'
 local members = { unpack(ARGV, ARG_INDEX.claims, #ARGV - 1) }
 local grant_keys = {}
 for claimant in string.gmatch(ARG.claimants, '[^ ]+') do

@@ -53,6 +53,8 @@ class _RunFiles:
     """The files that Python code has written, in steps or outside."""
     replaced: set[str] = field(default_factory=set)
     """The files that the handler has emptied outside steps, as a replay does too."""
+    left_by_commands: dict[str, int] = field(default_factory=dict)
+    """When each file that a command has left was changed, so that the next one is not blamed."""
 
 
 class FileCheck:
@@ -112,7 +114,7 @@ class FileCheck:
         faults: dict[Place, dict[str, None]] = defaultdict(dict)
         for write in writes:
             files.pending.remove(write)
-            for path in _files_left_by(run, write, files.written):
+            for path in _files_left_by(run, write, files):
                 if self._is_temporary(path):
                     self._left_behind[path] = step
                 elif write.is_housekeeping or not run.handler.check_files:
@@ -126,7 +128,7 @@ class FileCheck:
             run.report("file", place, f"writes {names} in {step}. {problem}. {_CURE}")
 
 
-def _files_left_by(run: WatchedRun, write: _Write, written_in_python: set[str]) -> Iterator[str]:
+def _files_left_by(run: WatchedRun, write: _Write, files: _RunFiles) -> Iterator[str]:
     if not write.command_began_ms:
         if Path(write.path).is_file():
             yield write.path
@@ -137,8 +139,10 @@ def _files_left_by(run: WatchedRun, write: _Write, written_in_python: set[str]) 
             if os.path.samestat(status, os.fstat(2)):
                 continue  # The user has redirected the rehearsal's own output into this file.
             is_new = status.st_ctime * 1000 > write.command_began_ms - CLOCK_TICK_MS
-            is_known = path in written_in_python or run.is_in_workspace(path)
-            if is_new and not is_known and not _is_disposable(path):
+            is_known = path in files.written or run.is_in_workspace(path)
+            was_reported = files.left_by_commands.get(path) == status.st_ctime_ns
+            if is_new and not is_known and not was_reported and not _is_disposable(path):
+                files.left_by_commands[path] = status.st_ctime_ns
                 yield path
 
 

@@ -223,9 +223,13 @@ local function return_message(receiver, kind, group, stream, detail, id, attempt
   local key = stream_key(stream)
   local member = stream .. ' ' .. id
   local due = string.format('%.0f', now + delay_ms)
-  if kind == SETTLEMENT.RUN_ALONE or kind == SETTLEMENT.RUN_SHARED then
+  local SUSPICION_AFTER = {
+    [SETTLEMENT.RUN_ALONE] = SUSPICION.RUNS_ALONE,
+    [SETTLEMENT.RUN_SHARED] = SUSPICION.RUNS_SHARED,
+  }
+  if SUSPICION_AFTER[kind] then
     local note = read_note(group, member)
-    note.state = kind == SETTLEMENT.RUN_ALONE and SUSPICION.RUNS_ALONE or SUSPICION.RUNS_SHARED
+    note.state = SUSPICION_AFTER[kind]
     return write_note(group, member, note)
   end
   if kind == SETTLEMENT.DROP then return drop_held(group, stream, id, reason) end

@@ -30,8 +30,6 @@ therefore answers "stale" instead of "duplicate".
 --- @include tasks/lib/put_backs
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
--- Must match MAX_CRASHES in coordq/work/tasks/options/spec.py.
-local CRASHES_MAX = 3
 local REASON_BY_EVENT = {
   released = 'its worker process has ended',
   crashed = 'its worker process has died',
@@ -74,6 +72,8 @@ end
 -- already have removed the lease. `what` is the event type, a key of REASON_BY_EVENT.
 -- `was_only_task` is true if nothing else ran in the process that crashed.
 local function release_claim(task, what, crashed, was_only_task)
+  -- Must match MAX_CRASHES in coordq/work/tasks/options/spec.py.
+  local CRASHES_MAX = 3
   -- Charge the call's work budget. Tasks with limits or large records take longer to release.
   local transitions = has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
