@@ -385,11 +385,12 @@ def _explain_running(task: Task) -> str:
         )
     if task.name == VERDICT and task.progress:
         return f"It waits for judges. {task.progress.get('message', '')}{asked}"
+    suspect = ""
     if task.crashes >= SUSPECT_CRASHES:
-        asked += " It was in several crashes, so it is a suspect, and may be waiting for its turn."
+        suspect = " It was in several crashes, so it is a suspect, and may be waiting for its turn."
     return (
         f"It is running on {task.worker}, attempt {task.attempt}; "
-        f"lease: {format_duration(left)} left.{asked}"
+        f"lease: {format_duration(left)} left.{asked}{suspect}"
     )
 
 

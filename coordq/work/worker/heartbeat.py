@@ -168,7 +168,7 @@ class Heartbeat:
         for shard in range(self.engine.shards):
             began = clock.monotonic()
             async with await self.engine.dedicated(shard) as connection:
-                await self._report(connection, shard, ())
+                await self._renew_and_send_info(connection, shard, ())
             self._confirm(shard, renewed_s=began, began=began, claims=())
 
     async def run(self, shard: int) -> None:
@@ -190,14 +190,14 @@ class Heartbeat:
                     state.schedule.interrupt()
         finally:
             await state.reclaiming.close()
-            await self._keep_connections(shard, 0)
+            await self._set_connection_count(shard, 0)
 
     def beat_now(self) -> None:
         """Requests an immediate full heartbeat, so that a status change is visible at once."""
         for state in self._shards:
             state.beat_requested.set()
 
-    async def _keep_connections(self, shard: int, count: int) -> None:
+    async def _set_connection_count(self, shard: int, count: int) -> None:
         """Adds or closes connections to a shard, until there are `count`."""
         connections = self._shards[shard].connections
         while len(connections) < count:
@@ -215,7 +215,7 @@ class Heartbeat:
             if shard_of(claim.member) == shard
         ]
         pages = list(chunks(claims, CHUNK)) or [[]]  # an idle worker sends one call too
-        await self._keep_connections(shard, len(pages))
+        await self._set_connection_count(shard, len(pages))
         # A timeout replaces the connections. That cures a dead one, but makes a busy Redis read all
         # pages again, so a large beat waits nearly as long as the children do.
         timeout_s = self._timeout_s if len(pages) == 1 else LARGE_BEAT_PATIENCE * self._timeout_s
@@ -299,7 +299,7 @@ class Heartbeat:
         began = clock.monotonic()
         schedule.expiry_s = math.inf
         other_pages = zip(state.connections[1:], pages[1:], strict=True)
-        calls = [self._report(state.connections[0], shard, pages[0])]
+        calls = [self._renew_and_send_info(state.connections[0], shard, pages[0])]
         calls += [self._renew(connection, shard, page) for connection, page in other_pages]
         in_flight = [BackgroundTasks.start_awaited(call) for call in calls]
         try:
@@ -330,7 +330,7 @@ class Heartbeat:
         request = HeartbeatRequest(self.worker, _members(claims), b"", lease_ms, may_join=False)
         return await connection.run(heartbeat(shard, request))
 
-    async def _report(
+    async def _renew_and_send_info(
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> HeartbeatReply:
         """Runs the heartbeat script for some claims, and sends the info if it has changed."""

@@ -80,7 +80,7 @@ local function release_claim(task, what, crashed, was_only_task)
   change_counter(task.queue, 'running', -1)
   get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
   task.attempt = math.max(0, task.attempt - 1)
-  local has_started, further_crashes = count_crash_of_task(task, crashed, was_only_task)
+  local has_started, crashes_in_flags = count_crash_of_task(task, crashed, was_only_task)
   local fence = task.fence
   local worker = task.worker
   if is_worker_child(worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
@@ -91,7 +91,7 @@ local function release_claim(task, what, crashed, was_only_task)
   task.fence = '0'
   if end_if_cancelled(task) then return end
   if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
-    task.crashes = task.crashes + further_crashes
+    task.crashes = task.crashes + crashes_in_flags
     local message = 'its worker died ' .. task.crashes .. ' times running it'
     end_task(task, STATE.FAILED, reason_json('poison', message), 'poison')
   else

@@ -67,8 +67,8 @@ async def listen(ctx: Context, body: int) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
-    """The size of a run. Times are seconds."""
+class DrillSettings:
+    """The size of the fleet, and how far Redis is throttled. Times are seconds."""
 
     workers: int
     slots: int
@@ -87,17 +87,24 @@ def read_numbers(file: Path) -> list[str]:
     return file.read_text().split() if file.exists() else []
 
 
-def start_workers(client: coordq.Client, url: str, processes: ProcessGroup, load: Load) -> None:
+def start_workers(
+    client: coordq.Client, url: str, processes: ProcessGroup, settings: DrillSettings
+) -> None:
     """Starts the workers, with the times of the default settings scaled to the lease."""
-    text = APP.format(call_s=3 * load.lease_s, visibility_s=3 * load.lease_s)
+    text = APP.format(call_s=3 * settings.lease_s, visibility_s=3 * settings.lease_s)
     processes.write("app.py", text)
-    options = ("--concurrency", str(load.slots), "--heartbeat-interval", f"{load.lease_s / 5}s")
-    for number in range(load.workers):
+    options = (
+        "--concurrency",
+        str(settings.slots),
+        "--heartbeat-interval",
+        f"{settings.lease_s / 5}s",
+    )
+    for number in range(settings.workers):
         processes.worker(f"worker-{number}", url, "app.py", *options)
 
     def all_serve() -> bool:
         serving = [view for view in client.workers.list() if view.typed_info.agents]
-        return len(serving) == load.workers
+        return len(serving) == settings.workers
 
     wait_until(all_serve, "the workers serve", within_s=START_S)
 
@@ -114,7 +121,7 @@ def throttle_for_a_second(pid: int, share: float) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
-def run(kind: str, load: Load, bug: PlantedBug | None) -> list[Figure]:
+def run(kind: str, settings: DrillSettings, bug: PlantedBug | None) -> list[Figure]:
     """Runs the agents as tasks or as listeners, and returns what has happened to them."""
     with (
         BenchmarkServer() as server,
@@ -123,8 +130,8 @@ def run(kind: str, load: Load, bug: PlantedBug | None) -> list[Figure]:
     ):
         if bug:
             processes.env = copy_code(bug, processes.folder / "planted")
-        start_workers(client, server.url, processes, load)
-        numbers = range(load.agents)
+        start_workers(client, server.url, processes, settings)
+        numbers = range(settings.agents)
         if kind == "tasks":
             client.queues.pause("default")
             client.tasks.enqueue_many([("job", {"number": number}) for number in numbers])
@@ -134,19 +141,19 @@ def run(kind: str, load: Load, bug: PlantedBug | None) -> list[Figure]:
 
         began_s = clock.monotonic()
         ended: set[str] = set()
-        while len(ended) < load.agents and clock.monotonic() - began_s < load.timeout_s:
-            throttle_for_a_second(server.pid, load.share)
+        while len(ended) < settings.agents and clock.monotonic() - began_s < settings.timeout_s:
+            throttle_for_a_second(server.pid, settings.share)
             ended = set(read_numbers(processes.folder / "ended"))
         seconds = clock.monotonic() - began_s
         processes.kill_all()
         asked = read_numbers(processes.folder / "asked")
         logs = "".join(log.read_text() for log in processes.folder.glob("*.log"))
     return [
-        Figure(f"{kind}: agents", load.agents),
+        Figure(f"{kind}: agents", settings.agents),
         Figure(f"{kind}: seconds", round(seconds)),
         Figure(f"{kind}: times that a worker was overloaded", logs.count("overloaded: ")),
-        Figure(f"{kind}: agents that did not end", load.agents - len(ended), 0),
-        Figure(f"{kind}: repeated calls", len(asked) - len(set(asked)), load.agents // 100),
+        Figure(f"{kind}: agents that did not end", settings.agents - len(ended), 0),
+        Figure(f"{kind}: repeated calls", len(asked) - len(set(asked)), settings.agents // 100),
     ]
 
 
@@ -162,7 +169,9 @@ def main() -> int:
     parser.add_argument("--plant-bug", choices=BUGS, help="check that the drill notices it")
     options = parser.parse_args()
     end_on_signals()
-    load = Load(options.workers, options.slots, options.share, options.lease, options.timeout)
+    settings = DrillSettings(
+        options.workers, options.slots, options.share, options.lease, options.timeout
+    )
     bug = BUGS.get(options.plant_bug)
-    figures = [figure for kind in options.kinds for figure in run(kind, load, bug)]
+    figures = [figure for kind in options.kinds for figure in run(kind, settings, bug)]
     return 0 if print_verdicts(figures) else 1

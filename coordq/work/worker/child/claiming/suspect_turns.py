@@ -49,8 +49,10 @@ _RUNNING_BYTE: Final = 1
 _RANK_BYTES: Final = 2
 """Each child locks the byte at this offset plus the highest rank among its waiting suspects."""
 _TO_THE_END: Final = 0
+_SOLO_RANK: Final = 0
+"""The rank of a suspect that must run alone to its end."""
 _LOWEST_SHARED_RANK: Final = 1
-"""Suspects of a lower rank never start beside another one."""
+"""The lowest rank of a suspect that may start beside another one."""
 _TIME_BITS: Final = 43
 """Enough for a Unix time in milliseconds."""
 
@@ -105,7 +107,7 @@ class SuspectTurns:
         head_start_s = self._first_head_start_s * HEAD_START_GROWTH**shared_crashes
         head_start_s = min(head_start_s, HEAD_START_MAX_S)
         if shared_crashes >= SHARED_CRASHES_MAX:
-            suspect = _Suspect(0, None, record)
+            suspect = _Suspect(_SOLO_RANK, None, record)
         elif has_survived:
             suspect = _Suspect(_LOWEST_SHARED_RANK, 0.0, record)
         elif started_ms is not None:
@@ -116,7 +118,7 @@ class SuspectTurns:
             rank = ((1 + shared_crashes) << _TIME_BITS) + random.getrandbits(_TIME_BITS)
             suspect = _Suspect(rank, head_start_s, record)
         insort_left(self._waiting, suspect, key=attrgetter("rank"))
-        self._publish()
+        self._update_locks()
         if self._starter is None or self._starter.done():
             self._starter = self._tasks.start(self._start_all())
         try:
@@ -127,7 +129,7 @@ class SuspectTurns:
                 self._running.remove(suspect)
             else:
                 self._waiting.remove(suspect)
-            self._publish()
+            self._update_locks()
             suspect.ended.set()
 
     async def _start_all(self) -> None:
@@ -143,16 +145,16 @@ class SuspectTurns:
 
     def _may_start_next(self) -> bool:
         suspect = self._waiting[-1]
-        if suspect.head_start_s is None and self._any_runs():
+        if suspect.head_start_s is None and self._is_any_running():
             return False
         return not self._is_locked_elsewhere(_RANK_BYTES + suspect.rank + 1, _TO_THE_END)
 
     async def _start_next(self) -> None:
         """Starts the next suspect, and returns when another one may start."""
         suspect = self._waiting.pop()
-        is_alone = suspect.head_start_s != 0 and not self._any_runs()
+        is_alone = suspect.head_start_s != 0 and not self._is_any_running()
         self._running.add(suspect)
-        self._publish()
+        self._update_locks()
         await suspect.record(is_alone)
         suspect.may_start.set()
         await wait_for_event(suspect.ended, suspect.head_start_s)
@@ -168,10 +170,10 @@ class SuspectTurns:
             return True
         return self._is_locked_elsewhere(_RANK_BYTES + _LOWEST_SHARED_RANK, _TO_THE_END)
 
-    def _any_runs(self) -> bool:
+    def _is_any_running(self) -> bool:
         return bool(self._running) or self._is_locked_elsewhere(_RUNNING_BYTE, 1)
 
-    def _publish(self) -> None:
+    def _update_locks(self) -> None:
         """Shows the other children whether a suspect runs here, and which rank waits."""
         self._lock(fcntl.LOCK_SH if self._running else fcntl.LOCK_UN, _RUNNING_BYTE)
         self._lock(fcntl.LOCK_UN, _RANK_BYTES, _TO_THE_END)
