@@ -62,17 +62,20 @@ class PlanView:
             CoordqError: The errors of `PlanItem.update` and `remove`. Nothing is changed then.
         """
         with self._replica.lock:
-            generation = self._replica.generation
-            writes = list[FieldWrite]()
-            for item, values in items.items():
-                state = generation.item(check_name("item", item))
-                if values is None:
-                    writes.append(FieldWrite(self[item].id, "exists", "unset"))
-                    continue
-                if not state.exists:
-                    writes.append(FieldWrite(item, "exists", "set", value=True))
-                writes += item_writes(generation, state, values)
-            return self._replica.edit(writes)
+            return self._replica.edit(self._writes_of(items))
+
+    def _writes_of(self, items: Mapping[str, Mapping[str, Any] | None]) -> list[FieldWrite]:
+        generation = self._replica.generation
+        writes = list[FieldWrite]()
+        for item, values in items.items():
+            state = generation.item(check_name("item", item))
+            if values is None:
+                writes.append(FieldWrite(self[item].id, "exists", "unset"))
+                continue
+            if not state.exists:
+                writes.append(FieldWrite(item, "exists", "set", value=True))
+            writes += item_writes(generation, state, values)
+        return writes
 
     def remove(self, item: str | PlanItem) -> None:
         """Removes an item; concurrent edits of it become conflicts.

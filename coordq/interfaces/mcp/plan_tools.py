@@ -22,6 +22,7 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.tasks.outlook import classify_items
 from coordq.coordination.plans.tasks.readiness import readiness_error, waiting_items
+from coordq.coordination.plans.tasks.rejection import finish_with_rejection, plan_of
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
 from coordq.interfaces.agent_notices import reopening_notice, rounds_of
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
@@ -29,12 +30,11 @@ from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, Wait, without_empty
 from coordq.interfaces.policy.plans import (
-    check_edit,
     check_plan_access,
     check_start,
     edit_lock,
-    mark_edits_as_restricted,
     mark_plan_as_restricted,
+    update_plan,
 )
 from coordq.interfaces.policy.reporting import log_call
 
@@ -180,19 +180,17 @@ async def plan_edit(
     """Add, change or remove items of a shared plan. An error leaves it unchanged.
 
     To work on an item, claim it with task_claim. To repeat an item, set it to todo with a reason.
-    If it is an input of an item that you hold, yours and those between are repeated after it.
+    To reject work that you review, use task_finish instead.
     """
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
     await check_plan_access(ctx.policy, plan)
     async with edit_lock(ctx.client.engine, plan), await _open(ctx, plan, items, me) as replica:
         await check_plan_access(ctx.policy, plan, replica)
-        mark_edits_as_restricted(ctx.policy, replica)
         _check_after(replica, items)
-        await check_edit(ctx.policy, replica, items)
         rounds = rounds_of(replica)
         try:
-            not_repeated = replica.update(items)
+            not_repeated = await update_plan(ctx.policy, replica, items)
         except Conflict as error:
             if "id" not in error.facts:
                 raise
@@ -230,8 +228,7 @@ async def _open(
         return await ctx.client.plans.open(plan, me=me, create=False)
     draft = draft_plan()
     _check_after(draft, items)
-    await check_edit(ctx.policy, draft, items)
-    draft.update(items)
+    await update_plan(ctx.policy, draft, items)
     return await ctx.client.plans.open(plan, me=me)
 
 
@@ -307,6 +304,19 @@ async def claim_item(
             counts=dict(Counter(entry.status for entry in replica)),
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
+
+
+async def reject_item(ctx: ToolContext, claim: AsyncClaimedTask, item: str, reason: object) -> None:
+    """Finishes a claim with the rejection of an item, if the caller may repeat that work."""
+    plan = plan_of(claim)
+
+    async def update(replica: AsyncPlan, items: Mapping[str, Mapping[str, str]]) -> None:
+        await check_plan_access(ctx.policy, plan, replica)
+        await update_plan(ctx.policy, replica, items)
+
+    await check_plan_access(ctx.policy, plan)
+    async with edit_lock(ctx.client.engine, plan):
+        await finish_with_rejection(claim, item, reason, update=update)
 
 
 def _why_no_item(plan: AsyncPlan) -> str:

@@ -75,7 +75,7 @@ async def check_plan_access(policy: CallerPolicy, name: str, plan: PlanView | No
         )
 
 
-def mark_edits_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
+def _mark_edits_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
     """Makes the edits of a restricted caller keep the plan from running for a tenant later.
 
     The caller's items would otherwise run as that tenant, and could read the tenant's memory.
@@ -88,38 +88,59 @@ def mark_edits_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
 
 
 def mark_plan_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
-    """Like `mark_edits_as_restricted`, for a caller that only starts or claims an item."""
+    """Like `_mark_edits_as_restricted`, for a caller that only starts or claims an item."""
     if policy.caller.is_restricted:
         plan.register(RESTRICTED_EDITOR).set(policy.caller.name)
 
 
-async def check_edit(
+async def update_plan(
     policy: CallerPolicy, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
+) -> list[str]:
+    """Does `plan.update(items)` for a caller. Every edit of a caller must be made this way.
+
+    Hold the `edit_lock` from before you open the plan until you have closed it.
+    """
+    _mark_edits_as_restricted(policy, plan)
+    replica = plan._replica  # noqa: SLF001 - not for applications
+    checked = set[str]()
+    # Sending work back also repeats items that the edit does not name. Which ones depends on the
+    # state of the plan, which can change during a check, so look again after each check.
+    while True:
+        with replica.lock:
+            reopened = replica.items_reopened_by(plan._writes_of(items))  # noqa: SLF001
+            unchecked = [name for name in (*items, *reopened) if name not in checked]
+            if not unchecked:
+                return plan.update(items)
+        for name in unchecked:
+            await _check_change(policy, plan, name, items.get(name))
+        checked.update(unchecked)
+
+
+async def _check_change(
+    policy: CallerPolicy, plan: PlanView, name: str, fields: Mapping[str, Any] | None
 ) -> None:
-    """Checks the items as they would be after `plan.update(items)`."""
-    for name, fields in items.items():
-        before = plan[name].to_dict() if name in plan else {}
-        for field in ("task_id", "earlier_task_id"):
-            if fields and fields.get(field) not in (None, before.get(field)):
-                raise permission_denied(
-                    f"Item {name!r:.80} gets its `{field}` when it is started or claimed. "
-                    "Leave it out."
-                )
-        if isinstance(before.get("task"), str):
-            # Editing an item's status or dependencies could make its task run, so the caller must
-            # be allowed to use that task.
-            await policy.find_allowed(before["task"], {})
-        if fields and not fields.keys().isdisjoint(_TASK_FIELDS):
-            after = {**before, **fields}
-            is_assigned = "assignee" in fields or before.get("is_assigned")
-            if not (is_assigned and after.get("task")):
-                # Leave the assignee out of the permission check. An assignee routes a task to an
-                # agent only if it was set explicitly and the item has a task. Here it may just be a
-                # person's name.
-                after["assignee"] = None
-            draft = draft_plan()
-            draft.update({name: {field: after.get(field) for field in _TASK_FIELDS}})
-            await _check_item(policy, draft[name].to_dict())
+    """Checks an item that an edit changes, both as it is and with the new `fields`."""
+    before = plan[name].to_dict() if name in plan else {}
+    for field in ("task_id", "earlier_task_id"):
+        if fields and fields.get(field) not in (None, before.get(field)):
+            raise permission_denied(
+                f"Item {name!r:.80} gets its `{field}` when it is started or claimed. Leave it out."
+            )
+    if isinstance(before.get("task"), str):
+        # Editing an item's status or dependencies could make its task run, so the caller must be
+        # allowed to use that task.
+        await policy.find_allowed(before["task"], {})
+    if fields and not fields.keys().isdisjoint(_TASK_FIELDS):
+        after = {**before, **fields}
+        is_assigned = "assignee" in fields or before.get("is_assigned")
+        if not (is_assigned and after.get("task")):
+            # Leave the assignee out of the permission check. An assignee routes a task to an agent
+            # only if it was set explicitly and the item has a task. Here it may just be a person's
+            # name.
+            after["assignee"] = None
+        draft = draft_plan()
+        draft.update({name: {field: after.get(field) for field in _TASK_FIELDS}})
+        await _check_item(policy, draft[name].to_dict())
 
 
 async def check_start(policy: CallerPolicy, item: Mapping[str, Any]) -> dict[str, Any]:

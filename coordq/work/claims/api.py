@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import features
 from coordq.base.durations import Duration, format_duration
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
@@ -185,18 +186,29 @@ class AsyncClaimedTask(AsyncAPIBase):
         }
         return {name: value for name, value in facts.items() if value}
 
-    async def finish(self, result: Any = None, *, cost: float | None = None) -> None:
+    async def finish(
+        self, result: Any = None, *, cost: float | None = None, reject: str | None = None
+    ) -> None:
         """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.
 
         Args:
             cost: The amount spent by the run, in quota units. Defaults to the task's declared cost.
+            reject: For an item of a plan: an item that it comes after, and that has to be done
+                again. `result` must then be a string with the reason. The claimed item and the
+                items between the two are repeated too, and later items wait. The stored result is
+                `{"rejected": item, "reason": result}`.
 
         Raises:
-            InvalidInput: The result or the cost is not valid. The claim is still held after this
-                error and after the two below.
+            InvalidInput: The result, the cost or `reject` is not valid. The claim is still held
+                after this error and after the two below.
             PayloadTooLarge: The value is too large.
             BlobStoreUnavailable: The store for large values cannot be reached.
         """
+        if reject is not None:
+            with features.loading:
+                from coordq.coordination.plans.tasks.rejection import finish_with_rejection
+            await finish_with_rejection(self, reject, result, cost=cost)
+            return
         outcome = self._outcome("succeeded", dump_result(self._claim, result))
         await self._end(outcome, cost, (TaskState.SUCCEEDED,))
 

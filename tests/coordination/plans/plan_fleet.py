@@ -73,3 +73,19 @@ def make_cycle(client: coordq.Client, name: str, first: str, second: str) -> Non
         two.go_offline()
         one[first].add_after(second)
         two[second].add_after(first)
+
+
+def take(plan: coordq.Plan, *item: str, **options: Any) -> Any:
+    """Claims an item that must be free."""
+    claim = plan.claim(*item, **options)
+    assert claim
+    return claim
+
+
+def do_the_rest(plan: coordq.Plan) -> list[str]:
+    """Finishes all items that can be claimed, and returns them in that order."""
+    done = []
+    while claim := plan.claim():
+        done.append(claim.args["item"])
+        claim.finish()
+    return done

@@ -11,40 +11,10 @@ import coordq
 from coordq import Plan
 from coordq.errors import Conflict, InvalidInput, NotFound, Refused
 from coordq.testing import InProcessWorker
-from tests.coordination.plans.plan_fleet import PlanFleet, settle
+from tests.coordination.plans.plan_fleet import PlanFleet, do_the_rest, settle, take
 from tests.fixtures.commands import Shell
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def ada(fleet: PlanFleet) -> Plan:
-    """A chain of four items, of which ada has done the first two."""
-    plan = fleet.open("ada")
-    plan.add("build")
-    plan.add("test", after=["build"])
-    plan.add("review", after=["test"])
-    plan.add("merge", after=["review"])
-    build = take(plan)
-    build.progress(1, 2, "on branch ada")
-    build.finish("commit 1")
-    take(plan).finish("passed")
-    return plan
-
-
-def take(plan: Plan, *item: str, **options: Any) -> Any:
-    claim = plan.claim(*item, **options)
-    assert claim
-    return claim
-
-
-def do_the_rest(plan: Plan) -> list[str]:
-    """Finishes all items that can be claimed, and returns them in that order."""
-    done = []
-    while claim := plan.claim():
-        done.append(claim.args["item"])
-        claim.finish()
-    return done
 
 
 def events(fleet: PlanFleet, after: str) -> list[str]:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.interfaces.mcp.support import Tools, over_stdio
+from tests.interfaces.mcp.support import over_stdio
 
 
 def git(*words: str, folder: Path | None = None) -> str:
@@ -31,14 +31,13 @@ def build(claim: dict[str, Any]) -> str:
     return git("rev-parse", "HEAD")
 
 
-async def review(call: Tools, claim: dict[str, Any]) -> str:
+def review(claim: dict[str, Any]) -> dict[str, str]:
+    """Returns the arguments for task_finish."""
     commit: str = claim["earlier_items"]["test"]["result"]
     if "page_test" in git("ls-tree", "--name-only", commit).split():
         git("tag", f"reviewed-{commit}", commit)
-        return commit
-    rejection = {"build": {"status": "todo", "reason": "Add page_test"}}
-    await call("plan_edit", plan="login", items=rejection)
-    return commit  # If this result counted, the rejected commit would be merged.
+        return {"result": commit}
+    return {"reject": "build", "result": "Add page_test"}
 
 
 async def work(url: str, name: str, role: str, hangs: str = "") -> None:
@@ -48,11 +47,12 @@ async def work(url: str, name: str, role: str, hangs: str = "") -> None:
             claim = await call("task_claim", plan="login", wait=5, lease=6 if hangs else 60)
             if not claim["claimed"]:
                 continue
-            result = build(claim) if role == "builder" else await review(call, claim)
+            outcome = {"result": build(claim)} if role == "builder" else review(claim)
             if hangs and "round" in claim.get("predecessor", {}):
-                await call("task_progress", token=claim["token"], message=result, blockers=["kill"])
+                commit = outcome["result"]
+                await call("task_progress", token=claim["token"], message=commit, blockers=["kill"])
                 await asyncio.Event().wait()
-            await call("task_finish", token=claim["token"], result=result)
+            await call("task_finish", token=claim["token"], **outcome)
 
 
 if __name__ == "__main__":

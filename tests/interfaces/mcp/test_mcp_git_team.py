@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import coordq
 from tests.fixtures.commands import Shell
 from tests.interfaces.mcp.git_agent import git
 from tests.interfaces.mcp.support import over_stdio
@@ -19,6 +20,7 @@ from tests.pages import DOCS
 
 pytestmark = pytest.mark.integration
 
+SHELL_AGENT = DOCS / "examples/agents/shell_agent.sh"
 TEST_OR_MERGE = """
 claim=$(cat)
 commit=$(printf %s "$claim" | jq -r '.inputs[]')
@@ -44,6 +46,36 @@ def kill(process: subprocess.Popen[bytes]) -> None:
                 os.kill(pid, signal.SIGKILL)
         process.kill()
         process.wait()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("jq"), reason="the shell agent needs jq")
+@pytest.mark.parametrize(
+    ("output", "statuses"),
+    [
+        ("It looks good.", ["done", "done"]),
+        ("I have read it.\nREJECT build: it has no test", ["todo", "todo"]),
+        ("**REJECT build**", ["todo", "todo"]),
+        ("REJECT biuld: it has no test", ["done", "failed"]),
+        ("REJECT", ["done", "failed"]),
+    ],
+)
+def test_a_shell_agent_never_finishes_a_review_that_rejects(
+    url: str, output: str, statuses: list[str]
+) -> None:
+    """A rejection that coordq refuses fails the review."""
+    name = coordq.new_id()
+    with coordq.connect(url) as client, client.plans.open(name, me="lead") as plan:
+        plan.add("build", status="done", role="builder")
+        plan.add("review", after=["build"], options={"max_attempts": 1})
+        plan.sync()
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        environment = os.environ | {"COORDQ_URL": url, "PATH": path, "WAIT": "0"}
+        command = ["sh", str(SHELL_AGENT), name, "rita", "printf", "%s", output]
+
+        subprocess.run(command, env=environment, check=False, timeout=120)
+
+        assert [item.status for item in client.plans.get(name)] == statuses
 
 
 @pytest.mark.long
@@ -77,8 +109,7 @@ async def test_only_the_tested_and_reviewed_commit_is_merged(
     with ExitStack() as processes:
         async with over_stdio(url) as lead:
             answer = await lead("plan_show", plan="login")
-            script = str(DOCS / "examples/agents/shell_agent.sh")
-            start(main, "sh", script, "login", "sam", "sh", "-c", TEST_OR_MERGE)
+            start(main, "sh", str(SHELL_AGENT), "login", "sam", "sh", "-c", TEST_OR_MERGE)
             start_client("rita", "reviewer")
             ada = start_client("ada", "builder", "hangs")
             while "merge done sam" not in seen:

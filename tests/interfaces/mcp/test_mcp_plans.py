@@ -87,6 +87,29 @@ async def test_an_agent_that_gets_no_item_is_told_why(url: str) -> None:
         assert (await call("task_claim", plan="stuck"))["note"] == "No item is left to do."
 
 
+async def test_a_rejection_is_one_call_that_can_be_repeated(url: str) -> None:
+    """The repeat comes over a new connection, after the second build."""
+    items = {"build": {}, "review": {"after": ["build"]}, "merge": {"after": ["review"]}}
+    async with tools(url, "ada") as call:
+        await call("agent_register")
+        await call("plan_edit", plan="rejects", items=items)
+        await call("task_finish", token=(await call("task_claim", plan="rejects"))["token"])
+        review = await call("task_claim", plan="rejects")
+        rejection = {"token": review["token"], "reject": "build", "result": "No test"}
+        assert "needs a reason" in await call.error("task_finish", **rejection | {"result": None})
+        first = await call("task_finish", **rejection)
+        build = await call("task_claim", plan="rejects")
+        await call("task_finish", token=build["token"])
+    async with tools(url, "ada") as call:
+        second = await call("task_finish", **rejection)
+        counts = (await call("plan_show", plan="rejects"))["counts"]
+
+    assert build["predecessor"]["reason"] == "No test"
+    assert (first["state"], first["rejected"]) == ("succeeded", "build")
+    assert (second["state"], second["rejected"]) == ("succeeded", "build")
+    assert counts == {"done": 1, "todo": 2}
+
+
 async def test_errors_name_the_tool_to_use_next(url: str) -> None:
     """A model cannot pass `again=True` or call `client.plans.open`."""
     items = {"old": {"status": "done"}, "job": {"task": "build"}}

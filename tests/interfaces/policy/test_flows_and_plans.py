@@ -14,7 +14,7 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.engine import keys
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flows import get_task_or_flow
-from coordq.interfaces.policy.plans import check_edit, check_start
+from coordq.interfaces.policy.plans import check_start, update_plan
 from coordq.interfaces.policy.routing import check_choice
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
@@ -193,13 +193,9 @@ async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) 
 @pytest.mark.quick
 async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> None:
     """A program with access to Redis may start the item later, without the policy."""
-    plan = plan_with(
-        own={"task": "scan"},
-        foreign={"task": "pay", "args": {"cents": 1}},
-    )
     cases: list[tuple[str, dict[str, Any] | None, str]] = [
         ("new", {"title": "x"}, ""),
-        ("new", None, ""),
+        ("own", None, ""),
         ("new", {"task": "scan"}, ""),
         ("new", {"task": "pay", "args": {"cents": 1}}, DENIED),
         ("new", {"options": {"priority": "high"}}, ""),
@@ -214,9 +210,10 @@ async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> N
     async with connect_async(url) as client:
         for name, fields, expected in cases:
             policy = CallerPolicy(client, NARROW)
-            assert await code(check_edit(policy, plan, {name: fields})) == expected, (name, fields)
+            plan = plan_with(own={"task": "scan"}, foreign={"task": "pay", "args": {"cents": 1}})
+            assert await code(update_plan(policy, plan, {name: fields})) == expected, (name, fields)
         stale = plan_with(a={"task": "scan", "args": {"unknown": 1}})
-        assert await code(check_edit(policy, stale, {"a": {"title": "Only the title"}})) == ""
+        assert await code(update_plan(policy, stale, {"a": {"title": "Only the title"}})) == ""
 
 
 async def test_the_result_of_an_item_is_kept_long_unless_somebody_has_chosen(url: str) -> None:

@@ -140,6 +140,37 @@ def test_a_tenant_reaches_the_agents_that_exist(fleet: GuardedFleet) -> None:
         assert "error" not in attempt(fleet.caller("acme"))
 
 
+@pytest.mark.parametrize("tool", ["plan_edit", "task_finish"])
+@pytest.mark.parametrize(
+    ("caller", "between", "is_allowed"),
+    [("narrow", "echo", True), ("narrow", "remember", False), ("writer", "build", False)],
+)
+def test_sending_work_back_repeats_no_forbidden_task(
+    fleet: GuardedFleet, tool: str, caller: str, between: str, *, is_allowed: bool
+) -> None:
+    """The caller names only the first item, whose task it may use. `build` is a shell's task."""
+    name = coordq.new_id()
+    with fleet.client.plans.open(name, me="lead") as plan:
+        plan.add("first", task="echo", args=HI, status="done")
+        plan.add("between", task=between, args=HI, after=["first"], status="done")
+        plan.add("review", after=["between"])
+    me = fleet.caller(caller)
+    me.mcp("agent_register")
+    token = json.loads(me.mcp("task_claim", plan=name))["token"]
+
+    if tool == "plan_edit":
+        answer = me.mcp(tool, plan=name, items={"first": {"status": "todo"}})
+    else:
+        answer = me.mcp(tool, token=token, reject="first", result="Try again")
+
+    statuses = [item.status for item in fleet.client.plans.get(name)]
+    if is_allowed:
+        assert statuses[:2] == ["todo", "todo"]
+    else:
+        assert DENIED in answer
+        assert statuses == ["done", "done", "running"]
+
+
 def test_a_flow_with_an_unlisted_child_is_hidden(fleet: GuardedFleet) -> None:
     """A spawned task becomes one of the flow's last nodes."""
     narrow = fleet.caller("narrow")

@@ -113,6 +113,8 @@ class Replica:
         """The reason why edits are rejected, or "" if the replica is writable."""
         self.added_to_edits: list[FieldWrite] = []
         """Writes that become a part of each edit of an agent, so that they cannot arrive later."""
+        self.held_task_id = ""
+        """The claimed task under which the edits are made. Without it, `me` identifies claims."""
         self._now_ms = now_ms
         self._window_ms = window_ms
         self.last_number = 0
@@ -268,9 +270,16 @@ class Replica:
                 self.on_edit()
             return not_repeated
 
+    def items_reopened_by(self, writes: Sequence[FieldWrite]) -> set[str]:
+        """Returns the items that an edit would reopen although it does not name them."""
+        with self.lock:
+            given = [check_write(write) for write in writes]
+            reopening = resolve_reopening(self.generation, given, self.me, self.held_task_id)
+            return {write.item for write in reopening.writes} - {write.item for write in given}
+
     def _complete_edit(self, given: Sequence[FieldWrite]) -> tuple[list[FieldWrite], list[str]]:
         """Applies the rules for an agent's edit. Returns its writes, and what `edit` returns."""
-        reopening = resolve_reopening(self.generation, given, self.me)
+        reopening = resolve_reopening(self.generation, given, self.me, self.held_task_id)
         if writes := self._effective_writes(reopening.writes):
             check_no_new_cycle(self.generation, writes)
             writes += list(rework_writes(self.generation.item, writes, reopening.interruptible))

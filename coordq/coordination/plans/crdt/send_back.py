@@ -32,7 +32,7 @@ class Reopening(NamedTuple):
 
 
 def resolve_reopening(
-    generation: PlanGeneration, writes: Sequence[FieldWrite], me: str
+    generation: PlanGeneration, writes: Sequence[FieldWrite], me: str, held_task_id: str
 ) -> Reopening:
     """Completes an edit by `me` that may reopen items. Raises NotFound for a misspelled item."""
     states = generation.item
@@ -47,7 +47,7 @@ def resolve_reopening(
         return Reopening(list(writes), set(), [])
 
     dependents = reachable(reopened, graph.dependents_of)
-    held = {item for item in reopened | dependents if _is_held(states(item), me)}
+    held = {item for item in reopened | dependents if _is_held(states(item), me, held_task_id)}
     inputs = reachable(held, graph.inputs_of)
     sent_back = reopened & inputs
     removed = {write.item for write in writes if write.removes_item}
@@ -71,7 +71,9 @@ def resolve_reopening(
     return Reopening(completed, interruptible, not_repeated)
 
 
-def _is_held(state: ItemState, me: str) -> bool:
+def _is_held(state: ItemState, me: str, held_task_id: str) -> bool:
+    if held_task_id:
+        return bool(state.value("task_id") == held_task_id)
     claim = handler_state.current_task_claim(handler_state.task_namespace.get() or "")
     if claim is not None and state.current("task"):
         # The agent of a worker may run several tasks of a plan at once, so its name is not enough.

@@ -152,6 +152,7 @@ def beat_command(
 @click.argument("token")
 @option("--result JSON", "The result; @FILE reads a file, @- stdin. Default: null.")
 @option("--text TEXT", "The result as text.")
+@option("--reject ITEM", "Have this earlier item of the plan done again. --text is the reason.")
 @option("--error TEXT", "The attempt has failed; the task is retried while it has attempts.")
 @option("--no-retry", "With --error: make the task a dead letter immediately.", is_flag=True)
 @option("--release", "Release the task without using an attempt.", is_flag=True)
@@ -163,6 +164,7 @@ def finish_command(
     token: str,
     result: str | None,
     text: str | None,
+    reject: str | None,
     error: str | None,
     no_retry: bool,
     release: bool,
@@ -173,12 +175,16 @@ def finish_command(
 
     TOKEN is from `coordq task claim`. Repeating the command is harmless, but reporting a different
     outcome is rejected (stale-claim). Other errors are the same as for `coordq task beat`.
+
+    With --reject, the claimed item and the items between the two are repeated too.
     """
     outcomes = [result is not None, text is not None, error is not None, release]
     if outcomes.count(True) > 1:
         raise click.UsageError("Give only one of --result, --text, --error and --release.")
     if error is None and (no_retry or (delay is not None and not release)):
         raise click.UsageError("--no-retry needs --error; --delay needs --error or --release.")
+    if reject is not None and text is None and result is None:
+        raise click.UsageError("--reject needs the reason as --text.")
     if release and cost is not None:
         raise click.UsageError("A released task has no --cost.")
     value = text if result is None else _read_result(result)
@@ -190,9 +196,10 @@ def finish_command(
         is_retried = task.fail(error, retry=not no_retry, delay=delay, cost=cost)
         outcome = "retrying" if is_retried else "failed"
     else:
-        task.finish(value, cost=cost)
-        outcome = "succeeded"
-    cli.print({"id": task.id, "outcome": outcome}, f"{task.id}: {outcome}")
+        task.finish(value, cost=cost, reject=reject)
+        outcome = "succeeded" if reject is None else "rejected"
+    line = f"{task.id}: {outcome} {reject or ''}".rstrip()
+    cli.print({"id": task.id, "outcome": outcome}, line)
 
 
 def _read_result(argument: str) -> Any:
