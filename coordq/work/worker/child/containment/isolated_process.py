@@ -159,12 +159,15 @@ class IsolatedRun:
                     await asyncio.wait_for(process.wait(), EXIT_S)
             return outcome
         finally:
-            if writer is not None:
-                writer.close()
-            kill_group(process.pid)
-            self.isolation.tell_parent({"event": "isolated-ended", "pid": process.pid})
+            try:
+                # This comes first, since only a running program leads to its commands.
+                await kill_session(process.pid)
+            finally:
+                if writer is not None:
+                    writer.close()
+                kill_group(process.pid)
+                self.isolation.tell_parent({"event": "isolated-ended", "pid": process.pid})
             await process.wait()
-            await kill_session(process.pid)
 
     async def _listen(self, reader: asyncio.StreamReader, process: Process) -> TaskOutcome | None:  # noqa: C901, PLR0912 - one case for each message
         """Handles the isolated process's messages until it sends the outcome."""
