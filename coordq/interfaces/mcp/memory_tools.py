@@ -79,7 +79,8 @@ async def memory_search(
     agent: AgentName = "",
 ) -> Answer:
     """Search the memory that all agents share. The best match comes first."""
-    memory = await _memory(ctx, agent)
+    needs_name = agent or scope in {"", "*", "agent"}  # These scopes include private entries.
+    memory = await _memory(ctx, agent) if needs_name else CallerMemory(ctx.policy, ctx.default_name)
     scopes = memory.search_scopes(scope)
     entries = await memory.api.search(
         query,
@@ -125,7 +126,7 @@ async def memory_search_expert_consensus(
     max_chars: MaxChars = 1000,
 ) -> Answer:
     """Search decisions that several agents voted on, with the votes, rationale and dissent."""
-    memory = await _memory(ctx, "")
+    memory = CallerMemory(ctx.policy, ctx.default_name)
     matches = await memory.api.search_consensus(
         query,
         min_agreement,

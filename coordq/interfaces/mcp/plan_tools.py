@@ -75,7 +75,7 @@ async def plan_show(
         return {"plans": [name for name in names if await ctx.policy.may_use_plan(name)]}
     await check_plan_access(ctx.policy, plan)
     # Read the events before the plan, so that the plan is at least as new as the cursor.
-    news = await _wait_for_events(ctx, plan, cursor, wait, ctx.agent_name(agent))
+    news = await _wait_for_events(ctx, plan, cursor, wait, agent)
     copy = await ctx.client.plans.get(plan)
     await check_plan_access(ctx.policy, plan, copy)
     waiting = waiting_items(copy)
@@ -116,7 +116,7 @@ async def _wait_for_events(
 
     if news.events or not wait_s:
         return news
-    return await ctx.wait_for(take, wait_s, agent=agent) or news
+    return await ctx.wait_for(take, wait_s, agent=ctx.agent_name(agent)) or news
 
 
 async def _describe_events(ctx: ToolContext, plan: PlanView, news: PlanEvents) -> Answer:

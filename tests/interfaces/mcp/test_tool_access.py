@@ -190,7 +190,7 @@ async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: 
         for _ in range(2):
             await call("agent_register", agent="second")
         await call("message_send", agent="second", to="coder", body=1)
-        finished, cancelled, held = [await call("task_claim") for _ in range(3)]
+        finished, cancelled, held = [await call("task_claim", agent="coder") for _ in range(3)]
         assert held["note"] == "It is yours until you end it or exit."
         assert client.tasks.get(held["id"]).worker == "coder"
 

@@ -309,3 +309,44 @@ async def test_a_wrong_call_says_why_and_changes_nothing(
         for caller, tool, arguments, expected in cases:
             assert re.match(expected, await call.of(caller).error(tool, **arguments))
     assert stored() == before
+
+
+async def test_a_subagent_is_not_taken_for_its_lead(url: str) -> None:
+    """In opencode they share one connection, and the subagent would take the lead's messages."""
+    async with tools(url, stdio_as="") as call:
+        await call("agent_register", agent="lead")
+        await call("plan_edit", plan="shared", items={"review": {"role": "reviewer"}})
+        task = await call("task_enqueue", name="unserved", queue="unserved")
+        await call("agent_register", agent="rita", role="reviewer")
+        await call("message_send", to="lead", body="For the lead", agent="rita")
+        trace = {"iterations": 1, "final_result": 1, "success": True, "duration_ms": 1}
+        as_an_agent: dict[str, dict[str, Any]] = {
+            "agent_register": {"role": "reviewer"},
+            "task_claim": {"plan": "shared"},
+            "task_result": {"id": task["id"], "wait": 0.01},
+            "plan_show": {"plan": "shared", "wait": 0.01},
+            "plan_edit": {"plan": "shared", "items": {"more": {}}},
+            "message_read": {},
+            "message_send": {"to": "lead", "body": "From whom?"},
+            "memory_create": {"content": "A secret", "scope": "agent"},
+            "memory_create_refinement_trace": {"task_id": task["id"], **trace},
+            "memory_search": {},
+            "memory_forget": {"id": task["id"]},
+        }
+        as_anybody: dict[str, dict[str, Any]] = {
+            "agent_list": {},
+            "task_result": {"id": task["id"]},
+            "plan_show": {"plan": "shared"},
+            "memory_search": {"scope": "team:reviewers"},
+            "memory_search_expert_consensus": {},
+        }
+
+        for tool, arguments in as_an_agent.items():
+            assert "your name as `agent`" in await call.error(tool, **arguments), tool
+        for tool, arguments in as_anybody.items():
+            assert "unread_messages" not in await call(tool, **arguments), tool
+
+        await call("agent_register", agent="lead", role="planner")
+        assert (await call("plan_show", agent="lead"))["unread_messages"] == 1
+        claim = await call("task_claim", plan="shared", agent="rita")
+        assert await call("task_finish", token=claim["token"]) == {"state": "succeeded"}
