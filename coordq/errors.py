@@ -284,7 +284,7 @@ class TaskCancelled(CoordqError):
 
 
 class RedisAccessDenied(CoordqError):
-    """Redis rejected the login or a command. Check user, password and permissions."""
+    """A login, command or connection to Redis was denied. Check user, password and permissions."""
 
     exit_code = 4
 
@@ -485,7 +485,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     RedisUnreachable: {
         "embedded-server-failed": (
-            "The embedded Redis did not start. The message has its last output and its log."
+            "The embedded Redis did not start, or cannot be used. The message says why."
         ),
     },
     UnsafeServer: {

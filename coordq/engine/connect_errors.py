@@ -19,11 +19,17 @@ from typing import Final
 
 from coordq.engine import schema
 from coordq.engine.deadline import Deadline
-from coordq.engine.redis_errors import CONNECTION_ERRORS, TooManyClients, translate
+from coordq.engine.redis_errors import (
+    CONNECTION_ERRORS,
+    ConnectionLost,
+    TooManyClients,
+    blocked,
+    translate,
+)
 from coordq.engine.redis_url import RedisURL, wrong_url
 from coordq.engine.sync_connection import RedisPyConnection, TLSConnection
 from coordq.engine.wire import Endpoint, connection_options, pack
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, RedisUnreachable
 
 TIMEOUT_S: Final = 0.5
 """How long each diagnostic connection waits for the server's answer."""
@@ -71,7 +77,11 @@ def _answers_without_tls(endpoint: Endpoint, deadline: Deadline) -> bool:
 
 
 def _explain_handshake(error: Exception, endpoint: Endpoint, address: RedisURL) -> Exception:
-    """Translates the error, with better advice if the server rejected AUTH or SELECT."""
+    """Translates the error, with better advice for a sandbox, or a rejected AUTH or SELECT."""
+    if isinstance(cause := error.__context__, PermissionError):
+        # Keep retrying, since some firewalls give this error while a server restarts.
+        message = blocked(address.shown, cause)
+        return ConnectionLost(message, refusal=RedisUnreachable(message, url=address.shown))
     refuses_select = "SELECT" in str(error)
     wants_no_password = "without any password" in str(error)
     if address.kind == "plain" and (refuses_select or wants_no_password):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -253,6 +255,16 @@ def wrong_store(url: str) -> WrongConsensusStore:
         "this process does not use that store. Set it with --consensus, COORDQ_CONSENSUS or "
         "consensus=. If that store is gone or was emptied, run `coordq fleet lease-mode`.",
         url=url,
+    )
+
+
+def blocked(where: str, error: PermissionError) -> str:
+    """Returns the message for a connection that the operating system does not allow."""
+    reason = os.strerror(error.errno or errno.EPERM)  # asyncio replaces `error.strerror`.
+    return (
+        f"This process may not connect to Redis at {where}: {reason}. If it runs in a sandbox, as "
+        "a coding agent's commands do, allow network access there, or use the tools of "
+        "`coordq mcp`. Otherwise check the firewall, or the permissions of the socket."
     )
 
 

@@ -97,7 +97,46 @@ def test_a_read_only_directory_is_named_in_the_error() -> None:
             cwd=ROOT,
             check=True,
         ).stdout
-    assert f"cannot use {path}: Permission denied" in output
+    assert f"cannot use {path}: Permission denied. If this process runs in a sandbox" in output
+
+
+IN_SANDBOX = """
+import asyncio, errno, sys, coordq
+
+def forbid(event, arguments):
+    if event == "socket.connect":
+        raise PermissionError(errno.EPERM, "forbidden")
+
+async def use_async(url):
+    async with coordq.connect_async(url, redis_timeout=0) as client:
+        await client.tasks.enqueue("any")
+
+def use(url):
+    with coordq.connect(url, redis_timeout=0) as client:
+        client.tasks.enqueue("any")
+
+sys.addaudithook(forbid)
+for url in sys.argv[1:]:
+    for call in (use, lambda url: asyncio.run(use_async(url))):
+        try:
+            call(url)
+        except coordq.errors.CoordqError as error:
+            print(error)
+"""
+
+
+def test_a_sandbox_is_not_mistaken_for_a_dead_server(data_dir: Path) -> None:
+    """A coding agent would follow the advice to kill the server that its whole team uses."""
+    with attach(data_dir) as handle:
+        urls = [f"embedded://{data_dir}", f"unix://{handle.socket}", "redis://127.0.0.1:1"]
+        urls += ["redis+sentinel://127.0.0.1:1/main", "redis+cluster://127.0.0.1:1"]
+        output = subprocess.check_output([sys.executable, "-c", IN_SANDBOX, *urls], text=True)
+
+    errors = output.splitlines()
+    assert len(errors) == 2 * len(urls)
+    for error in errors:
+        assert error.startswith("This process may not connect to Redis")
+        assert "Operation not permitted. If it runs in a sandbox" in error
 
 
 @pytest.mark.quick
