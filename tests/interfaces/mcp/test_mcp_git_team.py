@@ -53,21 +53,21 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.parametrize(
     ("output", "statuses"),
     [
-        ("It looks good.", ["done", "done"]),
-        ("I have read it.\nREJECT build: it has no test", ["todo", "todo"]),
-        ("**REJECT build**", ["todo", "todo"]),
+        ("REJECT build: that was in round 1\nAPPROVE 4f2a\n\n", ["done", "done"]),
+        ("I have read it.\n**REJECT `build`: no test: none at all**", ["todo", "todo"]),
         ("REJECT biuld: it has no test", ["done", "failed"]),
-        ("REJECT", ["done", "failed"]),
+        ("I reject the build, and cannot APPROVE it.", ["done", "failed"]),
     ],
 )
 def test_a_shell_agent_never_finishes_a_review_that_rejects(
     url: str, output: str, statuses: list[str]
 ) -> None:
-    """A rejection that coordq refuses fails the review."""
+    """An unclear verdict fails the review, and so does a rejection that coordq refuses."""
     name = coordq.new_id()
     with coordq.connect(url) as client, client.plans.open(name, me="lead") as plan:
-        plan.add("build", status="done", role="builder")
-        plan.add("review", after=["build"], options={"max_attempts": 1})
+        plan.add("build", role="builder", status="done")
+        plan.add("review", role="reviewer", after=["build"], options={"max_attempts": 1})
+        client.agents.register("rita", role="reviewer", ttl=600)
         plan.sync()
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         environment = os.environ | {"COORDQ_URL": url, "PATH": path, "WAIT": "0"}
