@@ -330,7 +330,7 @@ def test_a_tool_describes_its_arguments_and_parses_only_lists_and_objects() -> N
     checked = TOOLS["memory_create"].check({"content": "[1]", "tags": '["a"]', "data": {"a": 1}})
 
     assert described["id"]["description"] == "The id of a task or a flow."
-    assert described["wait"]["description"] == "Seconds to wait."
+    assert described["wait"]["description"] == "Seconds to wait. At most 50."
     assert (checked["content"], checked["tags"], checked["data"]) == ("[1]", ["a"], {"a": 1})
 
 
