@@ -15,19 +15,20 @@ import secrets
 import select
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Self
 
 Json = dict[str, Any]
-ToolCall = tuple[str, Json]
+ToolCall = tuple[str, Json | str]
+"""A tool's name and arguments. A string is the input of a custom tool of the Responses API."""
 Turn = tuple[str, list[ToolCall]]
 """The text of an answer, or else its calls of tools."""
 
 
-def script(*turns: list[ToolCall]) -> str:
+def script(*turns: Sequence[ToolCall]) -> str:
     """Returns a prompt for which the model makes these calls, those of one turn in parallel."""
     return "script " + json.dumps(turns)
 
@@ -330,10 +331,7 @@ class _ModelAnswer:
             yield whole | {"choices": []}
 
     def response(self) -> Json:
-        calls: list[Json] = [
-            {"type": "function_call", "id": f"fc_{call_id}", "call_id": call_id, **function}
-            for call_id, function in self._calls.items()
-        ]
+        calls = [_response_call(call_id, function) for call_id, function in self._calls.items()]
         message = {
             "type": "message",
             "id": f"msg_{self._id}",
@@ -373,6 +371,13 @@ class _ModelAnswer:
             yield {"type": "response.output_item.done", "item": item, **place}
             yield None
         yield {"type": f"response.{whole['status']}", "response": whole}
+
+
+def _response_call(call_id: str, function: Json) -> Json:
+    call = {"id": f"fc_{call_id}", "call_id": call_id}
+    if isinstance(text := json.loads(function["arguments"]), str):
+        return {"type": "custom_tool_call", **call, "name": function["name"], "input": text}
+    return {"type": "function_call", **call, **function}
 
 
 def _as_list(value: Any) -> list[Any]:
