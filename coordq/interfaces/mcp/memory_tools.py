@@ -80,7 +80,8 @@ async def memory_search(
 ) -> Answer:
     """Search the memory that all agents share. The best match comes first."""
     needs_name = agent or scope in {"", "*", "agent"}  # These scopes include private entries.
-    memory = await _memory(ctx, agent) if needs_name else CallerMemory(ctx.policy, ctx.default_name)
+    name = await ctx.own_name(agent) if needs_name else ctx.default_name
+    memory = CallerMemory(ctx.policy, name)
     scopes = memory.search_scopes(scope)
     entries = await memory.api.search(
         query,

@@ -119,7 +119,10 @@ async def update_plan(
 async def _check_change(
     policy: CallerPolicy, plan: PlanView, name: str, fields: Mapping[str, Any] | None
 ) -> None:
-    """Checks an item that an edit changes, both as it is and with the new `fields`."""
+    """Checks an item that an edit changes, both as it is and with the new `fields`.
+
+    `fields` is None for an item that the edit removes, or reopens without naming it.
+    """
     before = plan[name].to_dict() if name in plan else {}
     for field in ("task_id", "earlier_task_id"):
         if fields and fields.get(field) not in (None, before.get(field)):

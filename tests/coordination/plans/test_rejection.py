@@ -1,4 +1,4 @@
-"""A reviewer finishes its claim with a rejection, and the rejected work never goes on."""
+"""A reviewer finishes its claim with a rejection, and the rejected work is never merged."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import pytest
 
 import coordq
 from coordq import Plan
+from coordq.coordination.plans.tasks._sync.rejection import finish_with_rejection
 from coordq.engine import scripts
-from coordq.errors import InvalidInput, PayloadTooLarge, RedisUnreachable, StaleClaim
+from coordq.errors import Conflict, InvalidInput, PayloadTooLarge, RedisUnreachable, StaleClaim
 from tests.coordination.plans.plan_fleet import PlanFleet, do_the_rest, take
 from tests.fixtures.commands import Shell
 from tests.proxy import LossyProxy
@@ -53,7 +54,8 @@ def test_a_repeat_changes_nothing(fleet: PlanFleet, ada: Plan) -> None:
 
 def test_racing_repeats_send_the_work_back_once(fleet: PlanFleet, ada: Plan) -> None:
     """A client repeats a call that is only slow."""
-    claims = [fleet.client.tasks.claimed(take(fleet.open("rita")).token)] * 4
+    token = take(fleet.open("rita")).token
+    claims = [fleet.client.tasks.claimed(token) for _ in range(4)]
 
     with ThreadPoolExecutor(len(claims)) as pool:
         list(pool.map(lambda claim: claim.finish("No test", reject="build"), claims))
@@ -64,7 +66,7 @@ def test_racing_repeats_send_the_work_back_once(fleet: PlanFleet, ada: Plan) -> 
 
 @pytest.mark.parametrize("then", ["repeats", "dies"])
 @pytest.mark.parametrize("lost", ["plans/exchange", "tasks/finish"])
-def test_a_call_that_is_cut_off_lets_nothing_go_on(
+def test_a_call_that_is_cut_off_starts_no_later_item(
     fleet: PlanFleet, ada: Plan, redis_server: Server, proxy: LossyProxy, *, lost: str, then: str
 ) -> None:
     """Either the edit or the end of the claim never arrives. The builder carries on meanwhile."""
@@ -116,6 +118,16 @@ def test_a_refused_rejection_leaves_the_claim_held(
     assert do_the_rest(ada) == []
     review.finish("No test", reject="build")
     assert do_the_rest(ada) == ALL_AGAIN
+
+
+def test_a_review_is_not_finished_unless_its_edit_took_effect(fleet: PlanFleet, ada: Plan) -> None:
+    """A stale copy of the task's state can keep an edit from repeating the review."""
+    review = take(fleet.open("rita"))
+
+    with pytest.raises(Conflict, match="Repeat the call"):
+        finish_with_rejection(review, "build", "No test", update=lambda _plan, _items: None)
+
+    assert do_the_rest(ada) == []
 
 
 def test_a_lost_claim_rejects_nothing(fleet: PlanFleet, ada: Plan) -> None:

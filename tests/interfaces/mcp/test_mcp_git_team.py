@@ -31,6 +31,17 @@ esac && printf %s "$commit"
 """
 
 
+def environment_for(url: str) -> dict[str, str]:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    return os.environ | {"COORDQ_URL": url, "PATH": path, "PYTHONPATH": str(DOCS.parent)}
+
+
+def run_shell_agent(url: str, *arguments: str) -> None:
+    """Runs the guide's script until no item is free."""
+    environment = environment_for(url) | {"WAIT": "0"}
+    subprocess.run(["sh", SHELL_AGENT, *arguments], env=environment, check=False, timeout=120)
+
+
 def descendants(pid: int) -> list[int]:
     found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False)
     children = [int(child) for child in found.stdout.split()]
@@ -51,31 +62,46 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("jq"), reason="the shell agent needs jq")
 @pytest.mark.parametrize(
-    ("output", "statuses"),
+    ("role", "output", "statuses"),
     [
-        ("REJECT build: that was in round 1\nAPPROVE 4f2a\n\n", ["done", "done"]),
-        ("I have read it.\n**REJECT `build`: no test: none at all**", ["todo", "todo"]),
-        ("REJECT biuld: it has no test", ["done", "failed"]),
-        ("I reject the build, and cannot APPROVE it.", ["done", "failed"]),
+        ("reviewer", "REJECT build: that was in round 1\nAPPROVE 4f2a\n\n", ["done", "done"]),
+        ("tester", "I have run it.\n**REJECT `build`: no test: none**", ["todo", "todo"]),
+        ("reviewer", "REJECT biuld: it has no test", ["done", "failed"]),
+        ("tester", "My verdict: REJECT build", ["done", "failed"]),
+        ("reviewer", "APPROVE is not possible: it has no test", ["done", "failed"]),
     ],
 )
 def test_a_shell_agent_never_finishes_a_review_that_rejects(
-    url: str, output: str, statuses: list[str]
+    url: str, role: str, output: str, statuses: list[str]
 ) -> None:
     """An unclear verdict fails the review, and so does a rejection that coordq refuses."""
     name = coordq.new_id()
     with coordq.connect(url) as client, client.plans.open(name, me="lead") as plan:
         plan.add("build", role="builder", status="done")
-        plan.add("review", role="reviewer", after=["build"], options={"max_attempts": 1})
-        client.agents.register("rita", role="reviewer", ttl=600)
+        plan.add("review", role=role, after=["build"], options={"max_attempts": 1})
+        client.agents.register("rita", role=role, ttl=600)
         plan.sync()
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        environment = os.environ | {"COORDQ_URL": url, "PATH": path, "WAIT": "0"}
-        command = ["sh", str(SHELL_AGENT), name, "rita", "printf", "%s", output]
 
-        subprocess.run(command, env=environment, check=False, timeout=120)
+        run_shell_agent(url, name, "rita", "printf", "%s", output)
 
         assert [item.status for item in client.plans.get(name)] == statuses
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("jq"), reason="the shell agent needs jq")
+def test_a_shell_agent_gives_up_in_the_third_round(url: str) -> None:
+    """One agent builds and reviews. Without a command, it claims nothing."""
+    name = coordq.new_id()
+    with coordq.connect(url) as client:
+        with client.plans.open(name, me="lead") as plan:
+            plan.update({"build": {}, "review": {"after": ["build"]}})
+        command = """jq -r '{"build": "built", "review": "REJECT build: no"}[.item.id]'"""
+
+        run_shell_agent(url, name, "sam")
+        run_shell_agent(url, name, "sam", "sh", "-c", command)
+
+        outcome = [(item.status, item.round) for item in client.plans.get(name)]
+    assert outcome == [("done", 3), ("failed", 3)]
 
 
 @pytest.mark.long
@@ -92,11 +118,9 @@ async def test_only_the_tested_and_reviewed_commit_is_merged(
     shell.line("plan", "edit", "login", "review", "--role", "reviewer", "--after", "test")
     shell.line("plan", "edit", "login", "merge", "--role", "ci", "--after", "review")
     shell.line("agent", "register", "sam", "--role", "ci", "--ttl", "1h")
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = os.environ | {"COORDQ_URL": url, "PATH": path, "PYTHONPATH": str(DOCS.parent)}
 
     def start(folder: Path, *command: str) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(command, cwd=folder, env=environment)
+        process = subprocess.Popen(command, cwd=folder, env=environment_for(url))
         processes.callback(kill, process)
         return process
 

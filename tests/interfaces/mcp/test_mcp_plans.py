@@ -97,7 +97,7 @@ async def test_a_rejection_is_one_call_that_can_be_repeated(url: str) -> None:
         review = await call("task_claim", plan="rejects")
         rejection = {"token": review["token"], "reject": "build", "result": "No test"}
         assert "needs a reason" in await call.error("task_finish", **rejection | {"result": None})
-        first = await call("task_finish", **rejection)
+        first = await call("task_finish", agent="ada", **rejection)  # A subagent adds its name.
         build = await call("task_claim", plan="rejects")
         await call("task_finish", token=build["token"])
     async with tools(url, "ada") as call:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from dataclasses import replace
 from typing import Any
@@ -214,6 +215,22 @@ async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> N
             assert await code(update_plan(policy, plan, {name: fields})) == expected, (name, fields)
         stale = plan_with(a={"task": "scan", "args": {"unknown": 1}})
         assert await code(update_plan(policy, stale, {"a": {"title": "Only the title"}})) == ""
+
+
+async def test_a_claim_that_arrives_during_a_check_is_checked_too(url: str) -> None:
+    """Without the claim, the edit would reopen only the first item."""
+    plan = plan_with(
+        first={"task": "scan", "status": "done"},
+        between={"task": "pay", "args": {"cents": 1}, "after": ["first"], "status": "done"},
+        review={"after": ["between"]},
+    )
+    async with connect_async(url) as client:
+        edit = update_plan(CallerPolicy(client, NARROW), plan, {"first": {"status": "todo"}})
+        answer = asyncio.create_task(code(edit))
+        await asyncio.sleep(0)  # The check now waits for the catalog.
+        plan["review"].update(status="running", assignee=plan._replica.me)
+
+        assert await answer == DENIED
 
 
 async def test_the_result_of_an_item_is_kept_long_unless_somebody_has_chosen(url: str) -> None:

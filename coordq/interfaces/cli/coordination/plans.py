@@ -37,7 +37,7 @@ _EDIT_EXAMPLES: Final = """\b
 Examples:
   coordq plan edit login build --title "Add the login page"
   coordq plan edit login review --after build --role reviewer
-  coordq plan edit login build --reopen "The page has no test" --me rita
+  coordq plan edit login build --reopen "The design has changed" --me lead
   coordq plan edit login --items '{"build": {"priority": "high"}, "draft": null}'
 """
 _plan_argument = click.argument("name", metavar="PLAN")
@@ -78,7 +78,7 @@ def plan_edit(
     """Add, change or reopen an item. The plan is created if it does not exist.
 
     When the agent --me reopens an input of an item that it has claimed, its own item and the items
-    between the two are repeated too.
+    between the two are repeated too. To reject work in a review, use `coordq task finish --reject`.
     """
     from coordq.coordination.plans.crdt.replica import draft_plan
 

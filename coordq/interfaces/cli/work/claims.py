@@ -93,7 +93,8 @@ def _claim_item(
         while (task := plan.claim(*names, role=role or None, **options)) is None:
             if monotonic() >= deadline:
                 raise TaskNotFound(
-                    f"No item is free for this agent. Use --wait, or see `coordq plan show {name}`."
+                    "No item is free for this agent. Use --wait, or give the --role and "
+                    f"--capability that an item needs. See `coordq plan show {name}`."
                 )
             time.sleep(POLL_S)
         item = plan[task.args["item"]]

@@ -2,7 +2,7 @@
 """Ends the claim of an item with a rejection of an earlier item: `claim.finish(reject=...)`.
 
 The plan is edited before the claim ends. That edit also makes the plan ignore the claim's outcome,
-so the rejected work cannot go on if the caller dies between the two writes.
+so later items cannot start if the caller dies between the two writes.
 """
 
 # ruff: noqa: SLF001 - this module is a part of both the claim and the plan
@@ -61,6 +61,7 @@ def finish_with_rejection(
             plan._replica.held_task_id = claim.id
             review = _find_review(plan, claim, item)
             # An earlier call may have died after its edit, and the item may be done again by now.
+            # That edit has begun the review's next round, which makes this claim the earlier task.
             is_edited = review.earlier_task_id == claim.id and reason in plan[item].reason
             if not is_edited:
                 edit = {item: {"status": "todo", "reason": reason}}
@@ -68,6 +69,7 @@ def finish_with_rejection(
                     update(plan, edit)
                 else:
                     plan.update(edit)
+            # Finish only if the edit has made the plan ignore this claim's outcome.
             if review.earlier_task_id != claim.id:
                 raise Conflict(
                     f"Item {review.id!r} has changed during the rejection. Repeat the call.",

@@ -160,7 +160,8 @@ class IsolatedRun:
             return outcome
         finally:
             try:
-                # This comes first, since only a running program leads to its commands.
+                # Kill the session first, because a command in another session can be found only
+                # while its parent runs.
                 await kill_session(process.pid)
             finally:
                 if writer is not None:
