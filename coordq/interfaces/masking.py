@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
 
 _PATCH_KEYS: Final = ("context_changes", "state_changes")
-"""The keys under which a step of an agent stores its changes. See `integrations/tool_state.py`."""
+"""The keys under which a step of an agent stores its changes. See `agent_core/tool_state.py`."""
 _GRAPH_KEYS: Final = ("graph_values", "graph_effects")
 """The keys of a node's writes. See `integrations/langchain/recording.py`."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordq.integrations.agent_steps import estimate_tokens, retry_after_s
+from coordq.integrations.agent_core.agent_steps import estimate_tokens, retry_after_s
 
 LARGE = "A" * 100_000
 

@@ -15,10 +15,10 @@ from weakref import ref
 from coordq.base import handler_state
 from coordq.base.durations import Duration
 from coordq.errors import Refused, WaitExpired
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import ModelOptions
+from coordq.integrations.agent_core.bridge import note_end_of_agent
 from coordq.integrations.any_agent.step_keys import AGENT_KEY, step_keys
-from coordq.integrations.bridge import note_end_of_agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, may_serve_other_tenant
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final, unrepairable_cause
@@ -167,11 +167,9 @@ class Block:
 
     def _explain_divergence(self, mismatch: JournalMismatch) -> None:
         """Replaces the message of a held task, which advises a rollback, if the agent diverged."""
-        problem = mismatch.facts["problem"]
-        # `HandlerOrder._stop_at` writes these words before the call that has no stored outcome.
-        _, _, new_call = str(problem).partition("the handler asked for")
-        if not AGENT_KEY.search(new_call):
+        if not AGENT_KEY.search(mismatch.new_call):
             return
+        problem = mismatch.facts["problem"]
         finished = ", ".join(step_keys(self.ctx).unread_tools())
         suspects = ", ".join(self.repeats.names())
         which_tool = f" ({suspects})" if suspects else ""

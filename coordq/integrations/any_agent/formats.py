@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from coordq.base.content_hash import digest
 from coordq.base.json_fields import read_json
-from coordq.integrations import agent_steps
+from coordq.integrations.agent_core import agent_steps
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 Json = dict[str, Any]

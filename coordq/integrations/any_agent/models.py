@@ -16,9 +16,17 @@ from weakref import ref
 from coordq.base.durations import Duration
 from coordq.base.import_hooks import when_imported
 from coordq.errors import InvalidOption
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_events import TEXT_MAX
-from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import TEXT_MAX
+from coordq.integrations.agent_core.agent_steps import ModelOptions
+from coordq.integrations.agent_core.bridge import (
+    AsyncFunction,
+    as_async,
+    awaitable_context,
+    call_blocking,
+    interruptible,
+)
+from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
 from coordq.integrations.any_agent.block import Block, active_block, current_block, may_be_in_block
 from coordq.integrations.any_agent.formats import (
     AnswerReader,
@@ -28,14 +36,6 @@ from coordq.integrations.any_agent.formats import (
 )
 from coordq.integrations.any_agent.step_keys import StepKeys, step_keys
 from coordq.integrations.any_agent.tools import patch_mcp
-from coordq.integrations.bridge import (
-    AsyncFunction,
-    as_async,
-    awaitable_context,
-    call_blocking,
-    interruptible,
-)
-from coordq.integrations.step_summaries import note_answer, with_summary
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily

@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import read_json
-from coordq.integrations.agent_steps import numbered_key, unsupported
+from coordq.integrations.agent_core.agent_steps import numbered_key, unsupported
 from coordq.integrations.any_agent.formats import ModelRequest
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import refuse_agent

@@ -16,13 +16,13 @@ from pydantic_core import to_jsonable_python
 
 from coordq.base.handler_state import current_message, owner_of_caller, served_namespaces
 from coordq.errors import InvalidInput
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import ModelOptions, ToolDecision
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import ModelOptions, ToolDecision
+from coordq.integrations.agent_core.bridge import as_async, awaitable_context, call_blocking
+from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
+from coordq.integrations.agent_core.stored_values import TypedValues
 from coordq.integrations.any_agent.block import Block, current_block
 from coordq.integrations.any_agent.step_keys import ToolInputs, step_keys
-from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
-from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
-from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.current import find_context, find_task_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
 from coordq.work.handlers.replay.identity import framework_call

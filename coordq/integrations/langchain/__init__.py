@@ -1,6 +1,6 @@
 """Runs LangGraph's graphs and LangChain's agents durably. Needs the extra `langchain`."""
 
-from coordq.integrations.agent_steps import require_release
+from coordq.integrations.agent_core.agent_steps import require_release
 
 require_release("langchain", "1.7.1")
 try:

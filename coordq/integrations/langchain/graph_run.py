@@ -29,10 +29,10 @@ from langchain_core.messages import BaseMessage
 
 from coordq.base import handler_state
 from coordq.base.durations import Duration
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import ModelOptions, numbered_key, unsupported
-from coordq.integrations.bridge import as_async
-from coordq.integrations.step_summaries import with_summary
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import ModelOptions, numbered_key, unsupported
+from coordq.integrations.agent_core.bridge import as_async
+from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import FrameworkCall, framework_call

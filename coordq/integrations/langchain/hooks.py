@@ -20,8 +20,13 @@ from langgraph.pregel import Pregel
 from langgraph.store.memory import InMemoryStore
 
 from coordq.base.import_hooks import once
-from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
+from coordq.integrations.agent_core.agent_steps import unsupported
+from coordq.integrations.agent_core.bridge import (
+    AsyncFunction,
+    as_async,
+    awaitable_context,
+    call_blocking,
+)
 from coordq.integrations.langchain import private_names, tools
 from coordq.integrations.langchain.graph_run import (
     GraphCaller,

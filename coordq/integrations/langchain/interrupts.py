@@ -12,11 +12,11 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic_core import to_jsonable_python
 
 from coordq.errors import CoordqError
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_events import emit_approval
-from coordq.integrations.agent_steps import short_key
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import emit_approval
+from coordq.integrations.agent_core.agent_steps import short_key
+from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.integrations.langchain.graph_run import GraphCaller
-from coordq.integrations.step_summaries import with_summary
 from coordq.work.tasks.journal.model import step_name
 from coordq.work.tasks.journal.summary import RECORD
 

@@ -21,13 +21,13 @@ from langchain_core.runnables import ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from coordq.errors import BudgetExceeded
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
-from coordq.integrations.bridge import interruptible
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
+from coordq.integrations.agent_core.bridge import interruptible
+from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
+from coordq.integrations.agent_core.stored_values import TypedValues
 from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
-from coordq.integrations.step_summaries import note_answer, with_summary
-from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.journal.model import Entry
 from coordq.work.tasks.journal.summary import StepSummary

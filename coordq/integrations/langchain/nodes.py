@@ -20,16 +20,16 @@ from langgraph.runtime import Runtime
 from langgraph.types import PregelExecutableTask
 
 from coordq.errors import CoordqError, InvalidInput
-from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import call_blocking, on_worker_loop
+from coordq.integrations.agent_core.agent_steps import unsupported
+from coordq.integrations.agent_core.bridge import call_blocking, on_worker_loop
+from coordq.integrations.agent_core.snapshots import members_of
+from coordq.integrations.agent_core.tool_state import ToolChanges, ValuesWithoutSecrets
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import GraphCaller, settings_of, store_record
 from coordq.integrations.langchain.interrupts import InterruptCall
 from coordq.integrations.langchain.private_names import state_of_tools, with_answers
 from coordq.integrations.langchain.recording import EmittingWriter, Recording, finish_emitting
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.integrations.snapshots import members_of
-from coordq.integrations.tool_state import ToolChanges, ValuesWithoutSecrets
 from coordq.work.handlers.replay.errors.final_errors import unrepairable_cause
 from coordq.work.handlers.replay.errors.stored_exceptions import (
     dump_exception,

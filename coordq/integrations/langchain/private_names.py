@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from langgraph.prebuilt import ToolNode
 
-from coordq.integrations.agent_steps import require_private_names
+from coordq.integrations.agent_core.agent_steps import require_private_names
 
 _SCRATCHPAD_CONSTANT: Final = "langgraph._internal._constants.CONFIG_KEY_SCRATCHPAD"
 RUN_NODE: Final = "langgraph.pregel._runner.run_with_retry"

@@ -25,8 +25,10 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.masking import mask_fields
 from coordq.errors import InvalidInput
-from coordq.integrations.agent_steps import short_key, unsupported
-from coordq.integrations.bridge import BlockingContext, call_blocking
+from coordq.integrations.agent_core.agent_steps import short_key, unsupported
+from coordq.integrations.agent_core.bridge import BlockingContext, call_blocking
+from coordq.integrations.agent_core.snapshots import is_inspected, members_of
+from coordq.integrations.agent_core.tool_state import ValuesWithoutSecrets
 from coordq.integrations.langchain.graph_run import (
     GraphCaller,
     current_caller,
@@ -34,8 +36,6 @@ from coordq.integrations.langchain.graph_run import (
     without_message_ids,
 )
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.integrations.snapshots import is_inspected, members_of
-from coordq.integrations.tool_state import ValuesWithoutSecrets
 from coordq.work.handlers.current import is_on_handler_loop
 from coordq.work.handlers.replay.observer import observers
 from coordq.work.handlers.spawn import value_digest

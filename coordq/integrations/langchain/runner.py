@@ -19,9 +19,15 @@ from langgraph.types import GraphOutput
 
 from coordq.base.durations import Duration
 from coordq.base.wording import warn_once
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import ModelOptions, short_key, unsupported
-from coordq.integrations.bridge import awaitable_context, call_blocking, note_end_of_agent
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import ModelOptions, short_key, unsupported
+from coordq.integrations.agent_core.bridge import (
+    awaitable_context,
+    call_blocking,
+    note_end_of_agent,
+)
+from coordq.integrations.agent_core.run_names import start_run
+from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.integrations.langchain import hooks
 from coordq.integrations.langchain.graph_run import (
     GraphCaller,
@@ -34,8 +40,6 @@ from coordq.integrations.langchain.models import emit_results
 from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
-from coordq.integrations.run_names import start_run
-from coordq.integrations.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.tasks.journal.summary import RECORD, StepSummary

@@ -9,8 +9,14 @@ from typing import Any, Final
 from langchain_core.messages import BaseMessage
 from langgraph.types import Send
 
-from coordq.integrations.snapshots import LARGE_CONTAINER, Path, find_at, is_inspected, members_of
-from coordq.integrations.stored_values import TypedValues
+from coordq.integrations.agent_core.snapshots import (
+    LARGE_CONTAINER,
+    Path,
+    find_at,
+    is_inspected,
+    members_of,
+)
+from coordq.integrations.agent_core.stored_values import TypedValues
 
 _TEXT_MIN: Final = 100
 """Shorter strings are stored again, since a path would save nothing."""

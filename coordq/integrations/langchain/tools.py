@@ -17,16 +17,16 @@ from langgraph.types import Command
 from pydantic import ValidationError
 
 from coordq.errors import InvalidInput
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import short_key
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import short_key
+from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
+from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import GraphCaller
 from coordq.integrations.langchain.interrupts import InterruptCall, InterruptInTool
 from coordq.integrations.langchain.nodes import NodeRun, roots_of, runtime_of
 from coordq.integrations.langchain.private_names import with_answers
 from coordq.integrations.langchain.recording import Recording, finish_emitting
-from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
-from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.sections import Section
 

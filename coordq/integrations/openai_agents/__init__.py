@@ -1,6 +1,6 @@
 """Runs agents of the OpenAI Agents SDK in steps. Needs `pip install 'coordq[openai-agents]'`."""
 
-from coordq.integrations.agent_steps import require_release
+from coordq.integrations.agent_core.agent_steps import require_release
 
 require_release("openai-agents", "0.30")
 try:

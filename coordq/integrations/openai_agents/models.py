@@ -16,12 +16,12 @@ from openai.types import responses
 from openai.types.responses import Response
 
 from coordq.base.json_fields import parse_object
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
-from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import LoopContext
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
+from coordq.integrations.agent_core.agent_steps import unsupported
+from coordq.integrations.agent_core.bridge import LoopContext
+from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
 from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
-from coordq.integrations.step_summaries import note_answer, with_summary
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.journal.summary import StepSummary
 

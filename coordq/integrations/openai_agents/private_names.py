@@ -6,7 +6,7 @@ from typing import Any
 
 import agents
 
-from coordq.integrations.agent_steps import require_private_names
+from coordq.integrations.agent_core.agent_steps import require_private_names
 
 require_private_names(
     "openai-agents",

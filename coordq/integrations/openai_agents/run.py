@@ -18,7 +18,7 @@ from typing import Any, Final
 import agents
 from agents.tracing.scope import Scope
 
-from coordq.integrations.agent_steps import ModelOptions, numbered_key
+from coordq.integrations.agent_core.agent_steps import ModelOptions, numbered_key
 
 current_run: Final[ContextVar[SdkRun | None]] = ContextVar("coordq_agent_run", default=None)
 in_run_sync: Final = ContextVar("coordq_in_run_sync", default=False)

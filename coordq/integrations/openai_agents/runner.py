@@ -15,9 +15,10 @@ from agents.tracing.traces import NoOpTrace
 
 from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
-from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import find_awaitable_context
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_steps import unsupported
+from coordq.integrations.agent_core.bridge import find_awaitable_context
+from coordq.integrations.agent_core.run_names import start_run
 from coordq.integrations.openai_agents.arguments import may_be_invalid, missing_arguments
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model, emit_results
 from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
@@ -28,7 +29,6 @@ from coordq.integrations.openai_agents.tools import (
     durable_tool,
     without_step,
 )
-from coordq.integrations.run_names import start_run
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import (

@@ -16,12 +16,12 @@ from pydantic_core import to_jsonable_python
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
-from coordq.integrations.agent_steps import explaining_waits, unsupported
+from coordq.integrations.agent_core.agent_steps import explaining_waits, unsupported
+from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
+from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
 from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.private_names import handoff_target, input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
-from coordq.integrations.step_summaries import note_result, tool_summary, with_summary
-from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.replay.steps.steps import set_temporarily

@@ -1,6 +1,6 @@
 """Runs Pydantic AI agents in steps. Needs `pip install 'coordq[pydantic-ai]'`."""
 
-from coordq.integrations.agent_steps import require_release
+from coordq.integrations.agent_core.agent_steps import require_release
 
 require_release("pydantic-ai-slim", "2.82")
 try:

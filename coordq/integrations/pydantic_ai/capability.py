@@ -26,8 +26,11 @@ from pydantic_ai.output import OutputContext
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.errors import InvalidInput
-from coordq.integrations import agent_steps
-from coordq.integrations.bridge import find_awaitable_context
+from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.bridge import find_awaitable_context
+from coordq.integrations.agent_core.run_names import start_run
+from coordq.integrations.agent_core.step_summaries import note_answer, tool_summary, with_summary
+from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
 from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.private_names import (
@@ -39,9 +42,6 @@ from coordq.integrations.pydantic_ai.private_names import (
 from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
-from coordq.integrations.run_names import start_run
-from coordq.integrations.step_summaries import note_answer, tool_summary, with_summary
-from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, find_task_context
 from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final

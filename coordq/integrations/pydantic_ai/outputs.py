@@ -17,8 +17,8 @@ from pydantic_ai.output import OutputContext
 
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
+from coordq.integrations.agent_core.step_summaries import note_result
 from coordq.integrations.pydantic_ai.private_names import find_outputs
-from coordq.integrations.step_summaries import note_result
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.tasks.values import type_codec

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_ai.durable_exec import BaseDurabilityCapability
 from pydantic_ai.output import OutputContext
 
-from coordq.integrations.agent_steps import require_private_names
+from coordq.integrations.agent_core.agent_steps import require_private_names
 
 require_private_names(
     "pydantic-ai-slim",

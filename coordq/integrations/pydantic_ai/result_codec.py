@@ -15,7 +15,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic_ai import BinaryContent
 
-from coordq.integrations.snapshots import apply_change, find_at
+from coordq.integrations.agent_core.snapshots import apply_change, find_at
 
 _BYTES: Final = "bytes_at"
 """The key under which a step's result lists which of its strings are encoded bytes.

@@ -10,7 +10,11 @@ from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
 from pydantic_ai.durable_exec import is_non_retryable
 from pydantic_ai.models.wrapper import WrapperModel
 
-from coordq.integrations.agent_steps import PERMANENT_STATUSES, is_permanent_429, retry_after_s
+from coordq.integrations.agent_core.agent_steps import (
+    PERMANENT_STATUSES,
+    is_permanent_429,
+    retry_after_s,
+)
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S
 
 _CONTROL_EXCEPTIONS: Final = (

@@ -7,8 +7,12 @@ from typing import Any
 
 import pydantic_ai as ai
 
-from coordq.integrations.agent_events import emit_tool_call, emit_tool_result, mask_secrets
-from coordq.integrations.bridge import find_awaitable_context
+from coordq.integrations.agent_core.agent_events import (
+    emit_tool_call,
+    emit_tool_result,
+    mask_secrets,
+)
+from coordq.integrations.agent_core.bridge import find_awaitable_context
 
 
 async def emit_results(request: Any, messages: list[ai.ModelMessage]) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 
 from pydantic_ai.workspaces import Workspace, WorkspaceUnavailableError, WrapperWorkspace
 
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_core.agent_steps import unsupported
+from coordq.integrations.agent_core.step_summaries import note_result
 from coordq.integrations.pydantic_ai.tool_events import emit_returned_events
-from coordq.integrations.step_summaries import note_result
 from coordq.work.handlers.current import find_task_context
 
 

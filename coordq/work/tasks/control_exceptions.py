@@ -220,6 +220,8 @@ class JournalMismatch(WaitRefused):
         super().__init__("journal", error)
         self.facts = facts
         self.may_pass = may_pass
+        self.new_call = ""
+        """The call that the handler has made in place of a stored call, if it has made any."""
 
 
 class StepRetry(Suspended):

@@ -24,7 +24,7 @@ current_section: Final[ContextVar[Any]] = ContextVar("coordq_section", default=N
 """The innermost `Section` inside which the caller runs, or None."""
 inherited_variables.extend([current_step, current_section])
 caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
-"""Whether the methods of `ctx` return coroutines, if `integrations/bridge.py` has decided that."""
+"""Whether the methods of `ctx` return coroutines, if `agent_core/bridge.py` has decided that."""
 open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()
 """The number of unfinished steps on each event loop that is not the worker's."""
 

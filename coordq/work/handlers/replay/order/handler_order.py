@@ -325,7 +325,8 @@ class HandlerOrder(OutcomeOrder):
             problem += f" while it handled {type(error).__name__}"
         if dry_replay is not None:
             dry_replay.note_mismatch(problem, is_of_open_wait=is_open_wait)
-        self._stop(problem, self._all_unread(), may_pass=error is not None)
+        mismatch = self._stop(problem, self._all_unread(), may_pass=error is not None)
+        mismatch.new_call = call.name if call else ""
 
     async def stop_at_changed_call(self, call: DurableCall, stored: Entry) -> BaseException:
         """Stops the run because a step's return type or a spawn no longer matches the journal.

@@ -32,8 +32,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from coordq.base.wording import warn_once
 from coordq.errors import InvalidInput
-from coordq.integrations.agent_steps import unsupported, warn
-from coordq.integrations.snapshots import (
+from coordq.integrations.agent_core.agent_steps import unsupported, warn
+from coordq.integrations.agent_core.snapshots import (
     ContextSnapshot,
     Path,
     apply_change,
@@ -42,7 +42,7 @@ from coordq.integrations.snapshots import (
     is_own_class,
     is_own_module,
 )
-from coordq.integrations.stored_values import TypedValues, excluded_fields
+from coordq.integrations.agent_core.stored_values import TypedValues, excluded_fields
 from coordq.work.handlers.catalog_entry import module_of
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT

@@ -30,7 +30,7 @@ from coordq.base.names import KEY_MAX
 from coordq.base.terminal import printable
 from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
-from coordq.integrations.agent_events import emit_approval
+from coordq.integrations.agent_core.agent_events import emit_approval
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
 from coordq.work.handlers.replay.errors.final_errors import causes, is_replayed, mark_final

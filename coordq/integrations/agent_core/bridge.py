@@ -25,7 +25,7 @@ from weakref import WeakSet
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import original_thread
 from coordq.errors import CoordqError
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import (

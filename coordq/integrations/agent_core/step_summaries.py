@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from coordq.base.json_fields import read_json
 from coordq.base.masking import MASK, is_secret_name, mask_fields, mask_keywords, mask_texts
-from coordq.integrations.agent_events import mask_secrets
+from coordq.integrations.agent_core.agent_events import mask_secrets
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.tasks.journal.summary import StepSummary, start_of

@@ -23,8 +23,8 @@ from pydantic import BaseModel
 
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
-from coordq.integrations.agent_steps import name_run, parallel_runs_error, short_key
-from coordq.integrations.step_summaries import with_summary
+from coordq.integrations.agent_core.agent_steps import name_run, parallel_runs_error, short_key
+from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.identity import running_task, sequential_caller
 from coordq.work.handlers.replay.run import DurableRun

@@ -1,0 +1,1 @@
+"""The code that the adapters and `any_agent` share. It imports no agent framework."""
