@@ -70,6 +70,51 @@ nav:
           - start/from-huey-arq-dramatiq.md
           - start/rq-worker.md
       - examples/README.md
+  - Agents:
+      - Agent frameworks:
+          - agents/pydantic-ai.md
+          - agents/openai-agents.md
+          - agents/langchain.md
+          - agents/langgraph.md
+          - agents/any-agent.md
+          - agents/coding-agents.md
+      - Calling models:
+          - agents/steps.md
+          - agents/rules.md
+          - agents/rehearsal.md
+          - agents/files.md
+          - agents/rewind.md
+          - agents/deploys.md
+          - agents/approvals.md
+          - agents/wait-first.md
+          - agents/sagas.md
+          - agents/chats.md
+          - agents/budgets.md
+          - agents/token-limits.md
+          - agents/streaming.md
+          - agents/chat-pages.md
+          - agents/circuit-breakers.md
+      - Agents that work together:
+          - agents/teamwork.md
+          - agents/plan-claims.md
+          - agents/messages.md
+          - agents/sessions.md
+          - agents/registry.md
+          - agents/routing.md
+          - agents/topologies.md
+          - agents/combining-results.md
+          - agents/plans.md
+          - agents/memory.md
+      - Protocols:
+          - agents/mcp.md
+          - agents/coding-teams.md
+          - agents/a2a.md
+      - Coordination:
+          - coordination/consensus.md
+          - coordination/etcd.md
+          - coordination/hierarchy.md
+          - coordination/gossip.md
+          - coordination/verdicts.md
   - Guides:
       - Writing tasks:
           - guides/enqueueing.md
@@ -117,50 +162,6 @@ nav:
           - guides/gevent.md
           - guides/http-api.md
           - guides/other-languages.md
-  - Agents:
-      - Calling models:
-          - agents/steps.md
-          - agents/rules.md
-          - agents/rehearsal.md
-          - agents/files.md
-          - agents/rewind.md
-          - agents/deploys.md
-          - agents/approvals.md
-          - agents/wait-first.md
-          - agents/sagas.md
-          - agents/chats.md
-          - agents/budgets.md
-          - agents/token-limits.md
-          - agents/streaming.md
-          - agents/chat-pages.md
-          - agents/circuit-breakers.md
-          - agents/any-agent.md
-          - agents/pydantic-ai.md
-          - agents/langgraph.md
-          - agents/openai-agents.md
-          - agents/langchain.md
-          - agents/coding-agents.md
-      - Agents that work together:
-          - agents/teamwork.md
-          - agents/plan-claims.md
-          - agents/messages.md
-          - agents/sessions.md
-          - agents/registry.md
-          - agents/routing.md
-          - agents/topologies.md
-          - agents/combining-results.md
-          - agents/plans.md
-          - agents/memory.md
-      - Protocols:
-          - agents/mcp.md
-          - agents/coding-teams.md
-          - agents/a2a.md
-      - Coordination:
-          - coordination/consensus.md
-          - coordination/etcd.md
-          - coordination/hierarchy.md
-          - coordination/gossip.md
-          - coordination/verdicts.md
   - Production:
       - production/checklist.md
       - production/redis.md

@@ -85,11 +85,12 @@ def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> N
     assert set(re.findall(r"Hello, (\w+)!", output)) == {"Grace", "Alan", "Edsger"}
 
 
-def test_the_front_page_of_the_docs_has_the_same_examples() -> None:
+def test_the_front_page_of_the_docs_has_the_same_story_and_examples() -> None:
     """So the tests of the README hold for it too."""
     front_page = (Path(__file__).parents[2] / "docs/index.md").read_text()
     examples = re.findall(r"```\w+\n.*?```", front_page, re.DOTALL)
 
+    assert front_page.startswith(README.partition("[![")[0].replace("](docs/", "]("))
     assert examples
     assert [example for example in examples if example not in README] == []
 
@@ -105,6 +106,15 @@ def test_the_durable_agent_runs_as_pasted_and_pays_once(
     output = run_in_bash(project, commands)
 
     assert output.splitlines()[-2:] == ["All about bees.", "1200.0"]
+
+
+def test_the_durable_agent_passes_its_rehearsal(project: tuple[Path, dict[str, str]]) -> None:
+    folder, _ = project
+    (folder / "editor.py").write_text(block_with("python", "ctx.step"))
+
+    output = run_in_bash(project, [block_with("sh", "coordq rehearse")])
+
+    assert "found no fault" in output
 
 
 def test_the_team_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
