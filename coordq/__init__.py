@@ -143,7 +143,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.resume.model import ResumeRecord as ResumeRecord
     from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
