@@ -194,6 +194,7 @@ nav:
       - concepts/backpressure.md
       - concepts/coordination.md
       - concepts/guarantees.md
+      - concepts/patches.md
       - concepts/performance.md
       - concepts/glossary.md
   - Reference:
