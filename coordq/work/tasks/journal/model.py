@@ -119,6 +119,8 @@ class Entry:
     """Files that the step has written outside a workspace, relative to the worker's folder."""
     removed_files: Sequence[str] = ()
     """Paths from the `written_files` of earlier entries that the task has since removed."""
+    tracks_files: bool = False
+    """Whether the worker still watched some `written_files` when the step ended."""
     summary: list[Any] | None = None
     """For a step of an agent, what `dump_summary` has returned."""
     body: bytes = b"null"

@@ -410,11 +410,16 @@ class ParsedJournal:
 
     def written_files(self) -> list[str]:
         """Returns the files that finished steps have written outside a workspace, and have kept."""
+        # Only steps that have run have a duration.
+        steps = [one for one in self.outcomes.values() if one.duration_ms]
+        finished = [step for step in steps if step.status != CANCELLED]
+        # A step on a worker of release 0.4.0 may have removed earlier files without saying so.
+        tracked_since = max((step.number for step in finished if not step.tracks_files), default=0)
         return [
             path
             for entry in self.outcomes.values()
             for path in entry.written_files
-            if entry.number > self.may_be_missing.get(path, 0)
+            if entry.number > max(tracked_since, self.may_be_missing.get(path, 0))
         ]
 
     def patches_without_calls(self) -> set[str]:

@@ -104,6 +104,7 @@ class WrittenFiles:
                 if has_room and path not in self._noted and self._exists(path):
                     self._noted.append(path)
                     outcome.written_files = [*outcome.written_files, path]
+        outcome.tracks_files = bool(self._noted)
         if had_none and self._noted and (workspace := self._run.workspace):
             workspace.log(
                 f"warning: a step has written {self._noted[0]!r} outside the workspace, where it "

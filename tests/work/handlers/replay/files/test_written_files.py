@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -249,3 +250,19 @@ def test_a_handler_that_catches_everything_is_still_held(tasks: Tasks) -> None:
     move_to_new_disk()
 
     assert tasks.approve(task).held
+
+
+def test_a_file_still_counts_after_other_steps_have_ended_in_any_way(tasks: Tasks) -> None:
+    async def handler(ctx: Context) -> None:
+        await ctx.step("write", write, "report")
+        await ctx.step("succeed", int, "1")
+        with contextlib.suppress(ValueError):
+            await ctx.step.options(max_attempts=1)("fail", int, "one")
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ctx.step("hang", asyncio.Event().wait), 0.2)
+        await ctx.wait_approval("continue")
+
+    task = tasks.start(handler)
+    move_to_new_disk()
+
+    assert "have written 'report', which" in error_of(tasks.approve(task))
