@@ -41,6 +41,7 @@ class PaidCall:
     tokens: int
     at: float
     """By `time.monotonic`."""
+    api_key: str = ""
 
 
 @dataclass(frozen=True)
@@ -79,6 +80,8 @@ class LocalProvider(ThreadingHTTPServer):
         """The number of a call, from 1, that stops after its first word until `release` is set."""
         self.model: Callable[[Json], Turn] = _scripted_turn
         """Chooses the answer to a request. Replace it for a framework that rewrites the prompt."""
+        self.during_answer: Callable[[PaidCall], None] = lambda _: None
+        """Is called after each word of a stream, and before any other answer. It may block."""
         self.release = threading.Event()
         self.abandoned = threading.Event()
         """Set when the client of the held call has closed its connection."""
@@ -96,14 +99,14 @@ class LocalProvider(ThreadingHTTPServer):
         self.shutdown()
         self.server_close()
 
-    def admit(self, request: Json, tokens: int) -> int | HttpRefusal:
+    def admit(self, request: Json, tokens: int, api_key: str = "") -> int | HttpRefusal:
         """Counts a request. Returns the number of the call, or why it is refused."""
         with self._lock:
             refusal = self.refuse_next.pop(0) if self.refuse_next else self._take(tokens)
             if refusal:
                 self.refused.append(refusal.status)
                 return refusal
-            self.calls.append(PaidCall(request, tokens, time.monotonic()))
+            self.calls.append(PaidCall(request, tokens, time.monotonic(), api_key))
             return len(self.calls)
 
     def _take(self, tokens: int) -> HttpRefusal | None:
@@ -139,7 +142,8 @@ class _ProviderHandler(BaseHTTPRequestHandler):
         request = json.loads(body)
         turn = self.server.model(request)
         answer = _ModelAnswer(request, turn, len(body) // 4, self.server.cached_tokens)
-        number = self.server.admit(request, answer.tokens)
+        api_key = self.headers.get("authorization", "").removeprefix("Bearer ")
+        number = self.server.admit(request, answer.tokens, api_key)
         if isinstance(number, HttpRefusal):
             error = {"message": number.code, "type": number.code, "code": number.code}
             self._send_json(number.status, {"error": error}, number.headers)
@@ -162,6 +166,7 @@ class _ProviderHandler(BaseHTTPRequestHandler):
             self.wfile.write(b"data: [DONE]\n\n")
 
     def _hold(self, number: int) -> None:
+        self.server.during_answer(self.server.calls[number - 1])
         while number == self.server.held_call and not self.server.release.wait(0.02):
             is_readable = select.select([self.connection], [], [], 0)[0]
             if is_readable:  # The client has sent its whole request, so this is its end.

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -174,6 +175,51 @@ def support() -> list[str]:
         return [response.json()["choices"][0]["message"]["content"], look_up(17), refund(17)]
 
 
+@agent.task(budget=1)
+async def priced(ctx: Context) -> list[str]:
+    async def ask() -> str:
+        ctx.spend(0.25, tokens=30)
+        return PHASE
+
+    step = ctx.step.options(limits=["tokens"], cost=10)
+    before = await step("before", ask)
+    await ctx.wait_approval("go on")
+    return [before, await step("after", ask)]
+
+
+@agent.task
+def builder(ctx: coordq.SyncContext) -> list[Any]:
+    """Its changes are stored in the journal, in a blob, and before a wait."""
+    with ctx.workspace() as folder:
+        ctx.step("small", (folder / "small").write_text, PHASE)
+        ctx.step("large", (folder / "large").write_bytes, os.urandom(LENGTHS[-1]))
+        (folder / "between").write_text("steps")
+        ctx.wait_approval("go on")
+        sizes = ctx.step("measure", lambda: [len(one.read_bytes()) for one in folder.iterdir()])
+        return [(folder / "small").read_text(), sorted(sizes)]
+
+
+@agent.task
+def downloader(ctx: coordq.SyncContext) -> str:
+    ctx.step("scratch", Path("scratch.txt").write_text, PHASE)
+    ctx.step("download", Path("download.txt").write_text, PHASE)
+    ctx.step("tidy", Path("scratch.txt").unlink)
+    ctx.wait_approval("go on")
+    return ctx.step("report", lambda: PHASE)
+
+
+@agent.task
+async def suspect(name: str) -> str:
+    await asyncio.to_thread(Path(f"{name}.pid").write_text, str(os.getpid()))
+    await hang_at_first()
+    return PHASE
+
+
+@agent.on("suspects.accused", visibility_timeout=3)
+async def hear_suspect(ctx: Context, name: str) -> None:
+    await ctx.publish("suspects.cleared", [name, await suspect(name)])
+
+
 class Announcer(coordq.Middleware):
     async def on_end(self, task: coordq.Task) -> None:
         await hang_at_first()
@@ -228,6 +274,10 @@ class Scenario:
         wait_until(lambda: handle.describe().state == state)
         return handle.id
 
+    def reach_approval(self, handle: coordq.TypedHandle[Any]) -> str:
+        wait_until(lambda: self.tasks.approvals(handle.id))
+        return self.reach("suspended", handle)
+
     def result(self, task_id: str) -> Any:
         return self.tasks.result(task_id, timeout=WAIT_S)
 
@@ -248,6 +298,33 @@ class Scenario:
 
 LENGTHS: Final = (1, 3000, 1_200_000)
 """Values of these sizes are stored in different places: the last one is a blob."""
+
+
+class SuspectsOfCrashes(Scenario):
+    """It comes first, so that the other work is in none of its crashes."""
+
+    def begin(self) -> Any:
+        def shared_pid() -> str:
+            pids = [file.read_text() for file in Path().glob("*.pid")]
+            return pids[0] if len(pids) == 4 and len(set(pids)) == 1 else ""
+
+        self.add_group("suspects.cleared", "judges")
+        task_ids = [suspect.delay(name).id for name in ("a", "b")]
+        for name in ("c", "d"):
+            self.client.bus.publish("suspects.accused", {"name": name})
+        for _ in range(3):
+            wait_until(shared_pid)
+            pid = int(shared_pid())
+            for file in Path().glob("*.pid"):
+                file.unlink()
+            os.kill(pid, signal.SIGKILL)
+        wait_until(shared_pid)
+        return task_ids
+
+    def finish(self, begun: Any) -> None:
+        expect([self.result(task_id) for task_id in begun], ["finish", "finish"])
+        cleared = [self.receive("suspects.cleared", "judges")[0] for _ in range(2)]
+        expect(sorted(cleared), [["c", "finish"], ["d", "finish"]])
 
 
 class Succeeded(Scenario):
@@ -373,9 +450,7 @@ class Schedule(Scenario):
 
 class StepsBeforeApproval(Scenario):
     def begin(self) -> Any:
-        handle = editor.delay()
-        wait_until(lambda: self.tasks.approvals(handle.id))
-        return self.reach("suspended", handle)
+        return self.reach_approval(editor.delay())
 
     def finish(self, begun: Any) -> None:
         expect([request.proposal for request in self.tasks.approvals(begun)], ["Publish it?"])
@@ -389,14 +464,61 @@ class StepsBeforeApproval(Scenario):
 
 class AgentWithoutAnAdapter(Scenario):
     def begin(self) -> Any:
-        handle = support.delay()
-        wait_until(lambda: self.tasks.approvals(handle.id))
-        return self.reach("suspended", handle)
+        return self.reach_approval(support.delay())
 
     def finish(self, begun: Any) -> None:
         self.tasks.approve(begun)
         expect(self.result(begun), ["begin", "17 in begin", "17 in finish"])
         expect([budget.spent for budget in self.tasks.budgets(begun)], [30])
+
+
+class StepSummaries(Scenario):
+    def begin(self) -> Any:
+        return self.reach_approval(support.delay())
+
+    def finish(self, begun: Any) -> None:
+        summaries = [step.summary for step in self.tasks.steps(begun) if step.summary]
+        rows = [(one.name, one.args, one.text) for one in summaries if one.kind != "record"]
+        expect(rows, [("small", "", "begin"), ("look_up", "order=17", "17 in begin")])
+
+
+class PriceAndTokens(Scenario):
+    def begin(self) -> Any:
+        self.client.limits.set("tokens", quota="1000/min")
+        return self.reach_approval(priced.delay())
+
+    def finish(self, begun: Any) -> None:
+        self.tasks.approve(begun)
+        expect(self.result(begun), ["begin", "finish"])
+        expect([budget.spent for budget in self.tasks.budgets(begun)], [0.5])
+
+
+class Workspace(Scenario):
+    def begin(self) -> Any:
+        return self.reach_approval(builder.delay())
+
+    def finish(self, begun: Any) -> None:
+        expect(self.tasks.save_files(begun, "saved"), ["between", "large", "small"])
+        self.tasks.approve(begun)
+        wait_until(lambda: (task := self.tasks.get(begun)).held or task.state.ended)
+        if self.tasks.get(begun).held:  # The recording is from a machine with other folders.
+            assert "The task's workspace was at" in self.tasks.why(begun)
+            self.tasks.resume(begun)
+        expect(self.result(begun), ["begin", [5, 5, LENGTHS[-1]]])
+
+
+class LostFile(Scenario):
+    def begin(self) -> Any:
+        task_id = self.reach_approval(downloader.delay())
+        Path("download.txt").unlink()
+        return task_id
+
+    def finish(self, begun: Any) -> None:
+        self.tasks.approve(begun)
+        wait_until(lambda: (task := self.tasks.get(begun)).held or task.state.ended)
+        assert "have written 'download.txt', which" in self.tasks.why(begun)
+        self.tasks.resume(begun)
+        expect(self.result(begun), "finish")
 
 
 class Signals(Scenario):
@@ -594,6 +716,25 @@ class ReopenedItem(Scenario):
         expect((item.round, item.reason), (2, "It has no test"))
         assert item.earlier_task_id is not None
         expect(self.result(item.earlier_task_id), "a first version")
+
+
+class RejectedItem(Scenario):
+    def begin(self) -> Any:
+        with self.client.plans.open("report", me="ann") as plan:
+            plan.add("write", title="Write the report")
+            plan.add("review", title="Review it", after=["write"])
+            for item, result, reject in [("write", "a draft", None), ("review", "Long", "write")]:
+                plan.sync()
+                claim = plan.claim(item)
+                assert claim is not None
+                claim.finish(result, reject=reject)
+        return claim.id
+
+    def finish(self, begun: Any) -> None:
+        expect(self.result(begun), {"rejected": "write", "reason": "Long"})
+        plan = self.client.plans.get("report")
+        expect((plan["write"].status, plan["write"].reason), ("todo", "Long"))
+        expect((plan["review"].round, plan["review"].earlier_task_id), (2, begun))
 
 
 class RunningPlan(Scenario):

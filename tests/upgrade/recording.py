@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import shutil
 import sys
@@ -46,10 +47,13 @@ _NEAR_S: Final = 60 * 86_400
 
 
 def pinned_commit() -> str:
-    """Returns the commit that has made the newest recording."""
+    """Returns the commit that has made the newest recording, or that of $UPGRADE_FROM."""
     is_shallow = git("rev-parse", "--is-shallow-repository").strip() == b"true"
     assert not is_shallow, "the history is incomplete: run git fetch --unshallow"
-    return git("log", "-1", "--format=%H", "--", str(RECORDINGS[-1])).decode().strip()
+    version = os.environ.get("UPGRADE_FROM") or RECORDINGS[-1].stem
+    commit = git("log", "-1", "--format=%H", "--", str(FOLDER / f"{version}.zip"))
+    assert commit, f"no recording of version {version} has been committed"
+    return commit.decode().strip()
 
 
 def load(recording: Path, deployment: Deployment) -> None:

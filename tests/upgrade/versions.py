@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tarfile
+import tomllib
 from pathlib import Path
 from typing import Final, Self
 
@@ -35,6 +36,10 @@ def check_out(commit: str, folder: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
     return folder
+
+
+def version_of(folder: Path) -> str:
+    return str(tomllib.loads((folder / MARKER).read_text())["project"]["version"])
 
 
 def changed_copy(folder: Path, pattern: str, replacement: str) -> Path:
@@ -68,40 +73,61 @@ class Deployment:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._log = home / "processes.log"
         home.mkdir(exist_ok=True)
+        self._log.touch()
         shutil.copy(application_of / APPLICATION, home)
 
     def begin(self, version: Path) -> None:
         """Leaves work in every state, and kills the worker in the middle of it."""
         self.start_fleet(version, "begin")
-        self._run(version, "application.py", "begin")
+        self.run(version, "application.py", "begin")
         self.kill_fleet()
 
     def finish(self, version: Path) -> None:
         """Finishes the work with the fleet that runs, and the client of a version."""
-        self._run(version, "application.py", "finish")
-        self._run(version, "-m", "coordq", "queue", "audit")
+        self.run(version, "application.py", "finish")
+        self.run(version, "-m", "coordq", "queue", "audit")
 
     def start_fleet(self, version: Path, phase: str = "finish") -> None:
         """Starts a supervisor and a worker, beside those that already run."""
         worker = ["worker", "application.py", "--processes", "1", "--queues", QUEUES]
         for arguments in (["supervisor"], worker):
-            name = f"{phase}-{len(self._processes)}"
-            command = [sys.executable, "-m", "coordq", *arguments, "--name", name, "--zone", "one"]
-            with self._log.open("ab") as log:
-                process = subprocess.Popen(
-                    dying_with_parent(*command),
-                    cwd=self.home,
-                    env=self._environment(version) | {"PHASE": phase},
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                )
-            self._processes.append(process)
+            options = ["--name", f"{phase}-{len(self._processes)}", "--zone", "one"]
+            self.start(version, "-m", "coordq", *arguments, *options, PHASE=phase)
+
+    def start(self, version: Path, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
+        """Starts Python with the source of a version, and with more environment variables."""
+        with self._log.open("ab") as log:
+            process = subprocess.Popen(
+                dying_with_parent(sys.executable, *arguments),
+                cwd=self.home,
+                env=self._environment(version) | variables,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self._processes.append(process)
+        return process
+
+    def run(self, version: Path, *arguments: str) -> str:
+        """Runs Python with the source of a version, and returns what it has printed."""
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=self.home,
+            env=self._environment(version),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            fleet = self._log.read_text()[-3000:]
+            raise WorkWentWrong(f"{done.stdout}{done.stderr}\nThe fleet has logged:\n{fleet}")
+        return done.stdout
 
     def kill_fleet(self) -> None:
         while self._processes:
             process = self._processes.pop()
-            signal_session(process.pid, signal.SIGKILL)
+            if process.returncode is None:  # otherwise another process may have its pid
+                signal_session(process.pid, signal.SIGKILL)
             process.wait()
 
     def __enter__(self) -> Self:
@@ -116,16 +142,3 @@ class Deployment:
             "COORDQ_URL": self.server.url,
             "COORDQ_BLOB_URL": str(self.home / "blobs"),
         }
-
-    def _run(self, version: Path, *arguments: str) -> None:
-        done = subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.home,
-            env=self._environment(version),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if done.returncode:
-            fleet = self._log.read_text()[-3000:]
-            raise WorkWentWrong(f"{done.stdout}{done.stderr}\nThe fleet has logged:\n{fleet}")
