@@ -728,7 +728,8 @@ class RejectedItem(Scenario):
                 claim = plan.claim(item)
                 assert claim is not None
                 claim.finish(result, reject=reject)
-        return claim.id
+                task_id = claim.id
+        return task_id
 
     def finish(self, begun: Any) -> None:
         expect(self.result(begun), {"rejected": "write", "reason": "Long"})

@@ -273,7 +273,9 @@ def test_busy_agents_go_through_an_upgrade_and_a_rollback(
         files = fleet.deployment.home.glob("*.enqueued")
         enqueued = [task_id for file in files for task_id in file.read_text().split()]
         for task_id in enqueued:
-            fleet.check_run(task_id, calls[fleet.client.tasks.get(task_id).args["order"]])
+            arguments = fleet.client.tasks.get(task_id).args
+            assert arguments is not None
+            fleet.check_run(task_id, calls[arguments["order"]])
         assert len(calls) == len(enqueued) + 2 * len(INTEGRATIONS) * len(STATES)
 
         # Only 0.4.0 starts steps until its drain timeout. A limit keeps the estimates of those.
