@@ -3,8 +3,7 @@
 A session is a file `*.console` in docs/examples: commands after `$ `, each followed by what it
 prints. A command that ends in `&` runs until the session ends, and its output is not compared.
 Ids, times and durations may differ, and `...` stands for any text. A line `#! needs NAME ...` names
-Python modules or `etcd`, `#! long` makes it a long test, and `#! replicas` gives Redis two
-replicas. Pages do not show these lines.
+Python modules or programs, and `#! replicas` gives Redis two replicas. Pages omit these lines.
 """
 
 from __future__ import annotations

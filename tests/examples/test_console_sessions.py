@@ -9,7 +9,6 @@ import os
 import re
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -24,20 +23,21 @@ pytestmark = pytest.mark.integration
 EXAMPLES = DOCS / "examples"
 
 
-def as_parameter(session: Path) -> Any:
-    """A session, with its level."""
-    level = pytest.mark.long if "#! long\n" in session.read_text() else pytest.mark.integration
-    return pytest.param(session, marks=level, id=str(session.relative_to(EXAMPLES).with_suffix("")))
+def name_of(session: Path) -> str:
+    return str(session.relative_to(EXAMPLES).with_suffix(""))
 
 
-@pytest.mark.parametrize("session", [*map(as_parameter, sorted(EXAMPLES.rglob("*.console")))])
+@pytest.mark.parametrize("session", sorted(EXAMPLES.rglob("*.console")), ids=name_of)
 def test_session(
     session: Path, redis_server: Server, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     """It runs in a copy of its folder, on an empty Redis."""
     text = session.read_text()
     for name in " ".join(re.findall(r"^#! needs (.*)", text, re.MULTILINE)).split():
-        require_etcd() if name == "etcd" else pytest.importorskip(name)
+        if name == "etcd":
+            require_etcd()
+        elif not shutil.which(name):
+            pytest.importorskip(name, reason=f"there is no module or program {name}")
     if "#! replicas\n" in text:
         trio = Trio(redis_server.binary).start()
         request.addfinalizer(trio.close)

@@ -69,7 +69,6 @@ def test_links_lead_to_every_page(addresses: list[str]) -> None:
     assert {urlsplit(address).path for address in addresses} == {page.path for page in PAGES}
 
 
-@pytest.mark.long
 def test_every_page_is_accessible(addresses: list[str], shop_tab: Tab) -> None:
     """axe-core finds no violation, and the console has no error."""
     for address in one_of_each_page(addresses):

@@ -56,7 +56,6 @@ def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("'yesterday' is not a time.")
 
 
-@pytest.mark.long
 def test_tasks_are_found_by_their_arguments(client: Client, tab: Tab) -> None:
     """The search keeps its text across tabs, matches no secret, and offers no bulk cancel."""
     succeeded = client.tasks.enqueue("charge", {"order": "A-123"}).id

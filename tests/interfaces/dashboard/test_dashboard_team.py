@@ -172,7 +172,6 @@ def test_spending_counts_each_descendant_once(redis_url: str, shards: int) -> No
             wait_until(lambda: costs("chapter") == {"inner": 13})
 
 
-@pytest.mark.long
 def test_the_items_of_a_plan_are_in_the_timeline_of_its_orchestrator(
     client: Client, url: str, tab: Tab
 ) -> None:
