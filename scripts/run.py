@@ -37,7 +37,10 @@ def main() -> int:
     parser.add_argument("program", choices=PROGRAMS, help="each explains its options with --help")
     name = parser.parse_args(sys.argv[1:2]).program
     sys.argv[:2] = [f"{sys.argv[0]} {name}"]
-    exit_code: int = import_module(PROGRAMS[name]).main()
+    try:
+        exit_code: int = import_module(PROGRAMS[name]).main()
+    except ModuleNotFoundError as error:
+        sys.exit(f"{name}: {error}. Run ./scripts/install/dev, and then use .venv/bin/python.")
     return exit_code
 
 

@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn, Self, TypeVar
 
@@ -145,6 +146,13 @@ class ProcessGroup:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def require_modules(*names: str) -> None:
+    """Raises ModuleNotFoundError now for a module that a worker would miss later."""
+    for name in names:
+        if find_spec(name) is None:
+            raise ModuleNotFoundError(f"No module named {name!r}")
 
 
 def end_on_signals() -> None:

@@ -30,6 +30,7 @@ from benchmarks.coordination import (
     thousand_agents,
     verdicts,
 )
+from benchmarks.processes import require_modules
 from benchmarks.realistic import (
     idle_fleet,
     long_run,
@@ -133,6 +134,8 @@ LONG = (
 )
 """These run only when they are named."""
 USUAL = tuple(name for name in STEPS if name not in LONG)
+MODULES = {"workspace": "openai", "memory-postgres": "psycopg"}
+"""What a benchmark imports, beyond the packages of the quick tests."""
 
 
 def run(
@@ -142,6 +145,7 @@ def run(
 
     `against` is the Python of another checkout, for `startup`, `worker-cpu` and `instructions`.
     """
+    require_modules(*(MODULES[name] for name in only if name in MODULES))
     by_name = STEPS | {
         "startup": lambda server: startup.startup(server, against),
         "worker-cpu": lambda server: task_costs.worker_cpu(server, against),

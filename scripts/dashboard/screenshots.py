@@ -113,6 +113,8 @@ def main() -> int:
     )
     parser.add_argument("--serve", action="store_true", help="print a link and wait for Enter")
     options = parser.parse_args()
+    if not options.serve and find_chromium() is None:
+        parser.error("there is no Chromium on PATH. Run ./scripts/install/chromium.")
     os.environ["LOGNAME"] = "ada"  # the user that the pages show
     with (
         tempfile.TemporaryDirectory() as folder,

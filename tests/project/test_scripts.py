@@ -21,6 +21,48 @@ PROGRAMS = (
     *(f"run.py {name}" for name in run.PROGRAMS),
 )
 
+DEV_ONLY = """agents fastembed langchain langchain_core langchain_openai langgraph matplotlib openai
+    playwright psycopg pydantic_ai tree_sitter tree_sitter_lua tree_sitter_python"""
+WITHOUT_DEV = f"""
+import sys
+sys.modules.update(dict.fromkeys({DEV_ONLY.split()}))
+import run
+sys.exit(run.main())
+"""
+
+
+def run_without_dev(line: str) -> subprocess.CompletedProcess[str]:
+    """Runs a program of run.py without the packages that only the group `dev` has."""
+    command = [sys.executable, "-c", WITHOUT_DEV, *line.split()]
+    return subprocess.run(command, cwd=SCRIPTS, capture_output=True, text=True, check=False)
+
+
+def test_peers_are_compared_with_the_packages_of_the_quick_tests() -> None:
+    """The README's reader has installed nothing else."""
+    done = run_without_dev("compare-peers --only=coordq --setups=defaults --scale=0.05 --rounds=1")
+
+    assert done.returncode == 0, done.stderr
+    assert "drained from a backlog" in done.stdout
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "compare-peers --only=coordq --chart=peers.svg",
+        "bench enqueue workspace",
+        "deploys",
+        "mutate",
+        "screenshots",
+        "swarm",
+    ],
+)
+def test_a_program_says_how_to_install_what_it_needs(line: str) -> None:
+    """It says so before it measures anything."""
+    done = run_without_dev(line)
+
+    assert (done.returncode, done.stdout) == (1, "")
+    assert re.fullmatch(r".* Run \./scripts/install/dev.*\n", done.stderr)
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PROGRAMS)

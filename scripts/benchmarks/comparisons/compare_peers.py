@@ -3,7 +3,7 @@
 The queues take turns on Redis, and run the same tasks, which do nothing. The first table is for
 workers with default settings, and the second for tuned workers with one process. The settings are
 printed above each. A worker's CPU time and memory include all its processes, and need Linux.
-With --chart, the figures for default settings are also drawn.
+With --chart, the figures for default settings are also drawn, which needs scripts/install/dev.
 
 The first run installs the queues into .cache/peers. ardiq needs `python3.12` on PATH, and BullMQ
 needs `npm`; a queue that cannot be installed is left out. It takes about five minutes, and needs a
@@ -16,6 +16,7 @@ import argparse
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -25,7 +26,6 @@ from typing import Final
 
 import coordq
 from benchmarks.comparisons.peers import PEERS, Peer, WorkerSetup
-from benchmarks.comparisons.peers_chart import draw_chart
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer, pss_mb, tree_cpu_seconds
 from benchmarks.report import describe_machine, format_value, markdown_table
@@ -46,6 +46,8 @@ def install(runtime: str, requirements: str) -> Path:
     packages = requirements.split()
     folder = CACHE / re.sub(r"[^\w.]+", "-", packages[0])
     if not (folder / "installed").exists():
+        if not shutil.which(runtime):
+            raise FileNotFoundError(f"{runtime} is not on PATH")
         commands = [["npm", "install", "--silent", "--prefix", str(folder), *packages]]
         if runtime != "npm":
             pip = [str(folder / "bin/pip"), "install", "--quiet", *packages]
@@ -54,6 +56,17 @@ def install(runtime: str, requirements: str) -> Path:
             subprocess.run(command, check=True, stdout=sys.stderr)
         (folder / "installed").touch()
     return folder
+
+
+def install_peers(names: list[str]) -> dict[str, Path]:
+    """Returns the environment of each queue that can be installed."""
+    homes = {}
+    for name in names:
+        try:
+            homes[name] = install(PEERS[name].runtime, PEERS[name].packages)
+        except (OSError, subprocess.CalledProcessError) as error:
+            print(f"{name} is left out, because it cannot be installed: {error}", file=sys.stderr)
+    return homes
 
 
 class PeerRun:
@@ -175,13 +188,12 @@ def parse_options() -> argparse.Namespace:
 def main() -> int:
     """Prints the tables, and returns the exit code."""
     options = parse_options()
+    if options.chart:  # only the chart needs matplotlib; if that is missing, nothing is measured
+        from benchmarks.comparisons.peers_chart import draw_chart
     end_on_signals()
-    homes = {}
-    for name in options.only:
-        try:
-            homes[name] = install(PEERS[name].runtime, PEERS[name].packages)
-        except (OSError, subprocess.CalledProcessError) as error:
-            print(f"{name} is left out, because it cannot be installed: {error}", file=sys.stderr)
+    homes = install_peers(options.only)
+    if not homes:
+        return 1
     with BenchmarkServer() as server:
         facts = describe_machine(server.version) | {"rounds": options.rounds}
     print(*(f"{key}: {value}" for key, value in facts.items()), sep="\n")

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
 
-from benchmarks.processes import end_on_signals
+from benchmarks.processes import end_on_signals, require_modules
 from benchmarks.redis_server import BenchmarkServer, peak_rss_kb, reset_peak_rss
 from benchmarks.report import describe_machine, format_value, markdown_table
 from benchmarks.swarm.fleet import KINDS, USUAL_KINDS, SwarmFleet
@@ -173,6 +173,8 @@ def parse_options() -> argparse.Namespace:
 def main() -> int:
     """Prints the table, and returns the exit code."""
     options = parse_options()
+    for kind in options.kinds:
+        require_modules(*KINDS[kind].modules)
     end_on_signals()
     # The provider and the agents without coordq need a connection for each agent.
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)

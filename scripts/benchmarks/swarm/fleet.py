@@ -28,14 +28,20 @@ class SwarmKind(NamedTuple):
     file: str
     agents: int
     """How many run by default. Small agents need a larger number to show their memory."""
+    modules: tuple[str, ...] = ()
+    """What the file imports, beyond the packages of the quick tests."""
 
 
+_OPENAI: Final = ("openai",)
+_LANGGRAPH: Final = ("langgraph", "langchain_openai")
 KINDS: Final = {
     "steps": SwarmKind("steps", "step_agent.py", 2_000),
-    "async": SwarmKind("`durable_models`, async", "sdk_agents.py", 200),
-    "def": SwarmKind("`durable_models`, `def`", "sdk_agents.py", 200),
-    "langgraph": SwarmKind("LangGraph", "graph_agent.py", 200),
-    "langgraph-streamed": SwarmKind("LangGraph, 200 chunks an answer", "graph_agent.py", 50),
+    "async": SwarmKind("`durable_models`, async", "sdk_agents.py", 200, _OPENAI),
+    "def": SwarmKind("`durable_models`, `def`", "sdk_agents.py", 200, _OPENAI),
+    "langgraph": SwarmKind("LangGraph", "graph_agent.py", 200, _LANGGRAPH),
+    "langgraph-streamed": SwarmKind(
+        "LangGraph, 200 chunks an answer", "graph_agent.py", 50, _LANGGRAPH
+    ),
 }
 USUAL_KINDS: Final = ("steps", "async", "def", "langgraph")
 

@@ -23,7 +23,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import coordq
-from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
+from benchmarks.processes import (
+    BenchmarkProcess,
+    ProcessGroup,
+    end_on_signals,
+    require_modules,
+    wait_until,
+)
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure, print_verdicts
 from chaos.drills.agent_deploys import NO_HAND_OVER, run_agents
@@ -319,6 +325,8 @@ def main() -> int:
     parser.add_argument("--agents", type=int, default=200, help="how many agents run")
     parser.add_argument("--plant-bug", choices=BUGS, help="check that the drill notices it")
     options = parser.parse_args()
+    if options.agents:
+        require_modules("agents", "langchain", "langchain_openai", "pydantic_ai")
     end_on_signals()
     has_finished = True
     with (
