@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from benchmarks.processes import end_on_signals
 from benchmarks.run import LONG, ONCE, STEPS, run
 
 
@@ -27,5 +28,6 @@ def main() -> int:
     only = options.names
     if unknown := [name for name in only if name not in STEPS]:
         parser.error(f"there is no benchmark {unknown[0]!r}; there are: {', '.join(STEPS)}")
+    end_on_signals()
     reps = options.reps or (1 if only and set(only) <= set(ONCE) else 5)
     return 0 if run(only, reps=reps, out=options.out, against=options.against) else 1

@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import coordq
+from benchmarks.processes import end_on_signals
 from coordq.base import settings
 from coordq.base.process_table import signal_session
 from coordq.work.tasks.events.model import Event
@@ -170,6 +171,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--lease", type=float, default=10.0, help="seconds; beats are a fifth")
     lease_s = parser.parse_args().lease
+    end_on_signals()
     failed = 0
     for number, drill in enumerate((kill_child, kill_worker, stop_worker)):
         with tempfile.TemporaryDirectory(prefix="coordq-drill-") as name:
