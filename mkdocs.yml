@@ -110,6 +110,7 @@ nav:
           - agents/coding-teams.md
           - agents/a2a.md
       - Coordination:
+          - concepts/coordination.md
           - coordination/consensus.md
           - coordination/etcd.md
           - coordination/hierarchy.md
@@ -192,7 +193,6 @@ nav:
       - concepts/replay.md
       - concepts/choosing.md
       - concepts/backpressure.md
-      - concepts/coordination.md
       - concepts/guarantees.md
       - concepts/patches.md
       - concepts/performance.md

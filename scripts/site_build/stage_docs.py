@@ -239,7 +239,8 @@ def llms_txt() -> str:
     Its links lead to the pages as Markdown, which `main` stages as text files in llms/.
     """
     index = (DOCS / "index.md").read_text()
-    summary = " ".join(index.split("\n\n")[1].split())
+    first_paragraph = " ".join(index.split("\n\n")[1].split())
+    summary = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", first_paragraph)  # without its links
     parts = [
         f"# coordq\n\n> {summary}",
         "Read [the rules](llms/agents/rules.txt) before you write a task with steps or an agent.",

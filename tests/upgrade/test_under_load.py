@@ -251,7 +251,12 @@ def busy_fleet(server: Server, home: Path, old: Path, new: Path) -> Iterator[Fle
         fleet.replace_supervisor("old")
         fleet.replace_application("old")
         fleet.add_worker("old")
-        yield fleet
+        try:
+            yield fleet
+        finally:  # After a failure, the provider's threads would otherwise wait forever.
+            for worker in fleet.workers.values():
+                worker.is_answered.set()
+                worker.has_exited.set()
 
 
 def test_busy_agents_go_through_an_upgrade_and_a_rollback(
@@ -278,9 +283,10 @@ def test_busy_agents_go_through_an_upgrade_and_a_rollback(
             fleet.check_run(task_id, calls[arguments["order"]])
         assert len(calls) == len(enqueued) + 2 * len(INTEGRATIONS) * len(STATES)
 
-        # Only 0.4.0 starts steps until its drain timeout. A limit keeps the estimates of those.
-        cutters = {fleet.workers[call.api_key].release for call in fleet.cut_off}
-        assert cutters == ({"old"} if version_of(pinned) == "0.4.0" else set())
+        # Only 0.4.0 starts steps until its drain timeout.
+        # A limit keeps the estimated tokens of a call that was cut off.
+        cut_off_by = {fleet.workers[call.api_key].release for call in fleet.cut_off}
+        assert cut_off_by == ({"old"} if version_of(pinned) == "0.4.0" else set())
         limit = fleet.client.limits.get("model")
         answered = sum(map(tokens_of, calls.values()))
         assert answered <= limit.spent <= answered + 2000 * len(fleet.cut_off)
@@ -293,7 +299,7 @@ def test_busy_agents_go_through_an_upgrade_and_a_rollback(
 def test_busy_agents_catch_another_key_for_a_model_call(
     server: Server, pinned: Path, tmp_path: Path, integration: str
 ) -> None:
-    """The check itself."""
+    """The test above fails if a release changes the key of its model calls."""
     planted = changed_copy(tmp_path / "planted", PLANTED_KEYS[integration], '"llm"')
 
     with (

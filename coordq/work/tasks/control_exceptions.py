@@ -221,7 +221,7 @@ class JournalMismatch(WaitRefused):
         self.facts = facts
         self.may_pass = may_pass
         self.new_call = ""
-        """The call that the handler has made in place of a stored call, if it has made any."""
+        """The name of the call that the handler made instead of the stored call, if any."""
 
 
 class StepRetry(Suspended):

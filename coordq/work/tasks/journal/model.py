@@ -120,7 +120,7 @@ class Entry:
     removed_files: Sequence[str] = ()
     """Paths from the `written_files` of earlier entries that the task has since removed."""
     tracks_files: bool = False
-    """Whether the worker still watched some `written_files` when the step ended."""
+    """Whether earlier `written_files` still count. Release 0.4.0 does not record removals."""
     summary: list[Any] | None = None
     """For a step of an agent, what `dump_summary` has returned."""
     body: bytes = b"null"

@@ -412,7 +412,7 @@ class ParsedJournal:
         """Returns the files that finished steps have written outside a workspace, and have kept."""
         # Only steps that have run have a duration.
         steps = [one for one in self.outcomes.values() if one.duration_ms]
-        finished = [step for step in steps if step.status != CANCELLED]
+        finished = [step for step in steps if step.status in {SUCCEEDED, FAILED}]
         # A step on a worker of release 0.4.0 may have removed earlier files without saying so.
         tracked_since = max((step.number for step in finished if not step.tracks_files), default=0)
         return [

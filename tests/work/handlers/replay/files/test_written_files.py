@@ -9,12 +9,15 @@ import shutil
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from coordq import Context, SyncContext, Task
 from coordq.testing import check_replay
+from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry
+from coordq.work.tasks.journal.parsed import ParsedJournal
 from tests.work.handlers.replay.files.support import Tasks, error_of, sh
 
 pytestmark = pytest.mark.integration
@@ -238,6 +241,16 @@ def test_a_cancelled_task_cleans_up_without_its_files(tasks: Tasks) -> None:
 
     assert tasks.run(task.id).state == "cancelled"
     assert released == ["the sandbox"]
+
+
+@pytest.mark.quick
+def test_a_step_of_release_0_4_0_ends_the_check_for_earlier_files() -> None:
+    """That release does not record which files a step has removed."""
+    step = partial(Entry, STEP, status=SUCCEEDED, attempt=1, duration_ms=1)
+    writes = step("write#1", written_files=["report"], tracks_files=True, number=1)
+
+    assert ParsedJournal([writes, step("move#1", number=2)]).written_files() == []
+    assert ParsedJournal([writes]).written_files() == ["report"]
 
 
 def test_a_handler_that_catches_everything_is_still_held(tasks: Tasks) -> None:
