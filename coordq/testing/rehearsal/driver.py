@@ -187,7 +187,8 @@ class _Driver:
 
     def _follow(self, channel: Channel) -> str:
         """Keeps the tasks going. Returns "" when all have ended, or else why they have not."""
-        versions: dict[str, int] = {}
+        # None stands for no earlier list. A list is empty if it has just missed the only task.
+        versions: dict[str, int] | None = None
         changed_at = clock.monotonic()
         while (event := self._receive(channel, POLL_S)) in ([], ["again"]):
             if event:
@@ -208,7 +209,7 @@ class _Driver:
                 # A short delay may have ended by itself meanwhile.
                 if reason and versions == {task.id: task.version for task in self._tasks()}:
                     return reason
-                versions = {}
+                versions = None
         return self._reason_for_exit(event)
 
     def _reason_for_exit(self, event: list[Any]) -> str:
