@@ -23,7 +23,7 @@ from coordq.engine.redis_errors import (
     CONNECTION_ERRORS,
     ConnectionLost,
     TooManyClients,
-    blocked,
+    blocked_connection_message,
     translate,
 )
 from coordq.engine.redis_url import RedisURL, wrong_url
@@ -80,7 +80,7 @@ def _explain_handshake(error: Exception, endpoint: Endpoint, address: RedisURL) 
     """Translates the error, with better advice for a sandbox, or a rejected AUTH or SELECT."""
     if isinstance(cause := error.__context__, PermissionError):
         # Keep retrying, since some firewalls give this error while a server restarts.
-        message = blocked(address.shown, cause)
+        message = blocked_connection_message(address.shown, cause)
         return ConnectionLost(message, refusal=RedisUnreachable(message, url=address.shown))
     refuses_select = "SELECT" in str(error)
     wants_no_password = "without any password" in str(error)

@@ -258,7 +258,7 @@ def wrong_store(url: str) -> WrongConsensusStore:
     )
 
 
-def blocked(where: str, error: PermissionError) -> str:
+def blocked_connection_message(where: str, error: PermissionError) -> str:
     """Returns the message for a connection that the operating system does not allow."""
     reason = os.strerror(error.errno or errno.EPERM)  # asyncio replaces `error.strerror`.
     return (

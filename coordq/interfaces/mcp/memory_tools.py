@@ -80,7 +80,7 @@ async def memory_search(
 ) -> Answer:
     """Search the memory that all agents share. The best match comes first."""
     needs_name = agent or scope in {"", "*", "agent"}  # These scopes include private entries.
-    name = await ctx.own_name(agent) if needs_name else ctx.default_name
+    name = await ctx.own_name(agent) if needs_name else ctx.default_agent_name
     memory = CallerMemory(ctx.policy, name)
     scopes = memory.search_scopes(scope)
     entries = await memory.api.search(
@@ -127,7 +127,7 @@ async def memory_search_expert_consensus(
     max_chars: MaxChars = 1000,
 ) -> Answer:
     """Search decisions that several agents voted on, with the votes, rationale and dissent."""
-    memory = CallerMemory(ctx.policy, ctx.default_name)
+    memory = CallerMemory(ctx.policy, ctx.default_agent_name)
     matches = await memory.api.search_consensus(
         query,
         min_agreement,

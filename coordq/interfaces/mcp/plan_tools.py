@@ -22,7 +22,7 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.tasks.outlook import classify_items
 from coordq.coordination.plans.tasks.readiness import readiness_error, waiting_items
-from coordq.coordination.plans.tasks.rejection import finish_with_rejection, plan_of
+from coordq.coordination.plans.tasks.rejection import finish_with_rejection, plan_name_of
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
 from coordq.interfaces.agent_notices import reopening_notice, rounds_of
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
@@ -308,15 +308,15 @@ async def claim_item(
 
 async def reject_item(ctx: ToolContext, claim: AsyncClaimedTask, item: str, reason: object) -> None:
     """Finishes a claim with the rejection of an item, if the caller may repeat that work."""
-    plan = plan_of(claim)
+    plan = plan_name_of(claim)
 
-    async def update(replica: AsyncPlan, items: Mapping[str, Mapping[str, str]]) -> None:
+    async def checked_update(replica: AsyncPlan, items: Mapping[str, Mapping[str, str]]) -> None:
         await check_plan_access(ctx.policy, plan, replica)
         await update_plan(ctx.policy, replica, items)
 
     await check_plan_access(ctx.policy, plan)
     async with edit_lock(ctx.client.engine, plan):
-        await finish_with_rejection(claim, item, reason, update=update)
+        await finish_with_rejection(claim, item, reason, update=checked_update)
 
 
 def _why_no_item(plan: AsyncPlan) -> str:

@@ -187,7 +187,7 @@ class _Driver:
 
     def _follow(self, channel: Channel) -> str:
         """Keeps the tasks going. Returns "" when all have ended, or else why they have not."""
-        # None stands for no earlier list. A list is empty if it has just missed the only task.
+        # Start with None, since {} would equal a list that has just missed the only task.
         versions: dict[str, int] | None = None
         changed_at = clock.monotonic()
         while (event := self._receive(channel, POLL_S)) in ([], ["again"]):

@@ -199,7 +199,9 @@ def finish_command(
     else:
         task.finish(value, cost=cost, reject=reject)
         outcome = "succeeded" if reject is None else "rejected"
-    line = f"{task.id}: {outcome} {reject or ''}".rstrip()
+    line = f"{task.id}: {outcome}"
+    if reject:
+        line += f" {reject}"
     cli.print({"id": task.id, "outcome": outcome}, line)
 
 

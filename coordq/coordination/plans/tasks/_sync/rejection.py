@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from coordq.work.claims._sync.api import ClaimedTask
 
 
-def plan_of(claim: ClaimedTask) -> str:
+def plan_name_of(claim: ClaimedTask) -> str:
     """Returns the name of the plan whose item is claimed. Raises InvalidOption if there is none."""
     for entry in claim.claim.spec.plan_tasks:
         plan, _, task_id = entry.rpartition("@")
@@ -46,7 +46,7 @@ def finish_with_rejection(
     Args:
         update: Replaces `plan.update`, so that a server can check its caller's permissions.
     """
-    name = plan_of(claim)
+    name = plan_name_of(claim)
     if not isinstance(reason, str) or not reason.strip():
         raise InvalidOption(
             f"The rejection of {item!r:.80} needs a reason. Give it as the result, in plain text.",
@@ -62,8 +62,8 @@ def finish_with_rejection(
             review = _find_review(plan, claim, item)
             # An earlier call may have died after its edit, and the item may be done again by now.
             # That edit has begun the review's next round, which makes this claim the earlier task.
-            is_edited = review.earlier_task_id == claim.id and reason in plan[item].reason
-            if not is_edited:
+            was_sent_back = review.earlier_task_id == claim.id and reason in plan[item].reason
+            if not was_sent_back:
                 edit = {item: {"status": "todo", "reason": reason}}
                 if update:
                     update(plan, edit)
