@@ -54,7 +54,8 @@ AGENT_ROWS: Final = 32
 ROW_WORDS: Final = 4
 """The number of counters per agent: succeeded, failed, total milliseconds and running."""
 
-_MAGIC: Final = 0xC0_04_D9_01
+_MAGIC: Final = 0xC0_04_D9_02
+"""Increase this when the layout changes, so that a child rejects the table of an older parent."""
 _WORD_BYTES: Final = 8
 _COUNTERS: Final = 16
 _AGENT_ROWS_AT: Final = _COUNTERS + 2 * BUCKETS
@@ -150,7 +151,7 @@ class SharedClaimTable:
         fd: The descriptor that the child has inherited.
 
     Raises:
-        ValueError: If the file is not a claim table.
+        ValueError: If the file is not a claim table with this layout.
     """
 
     __slots__ = ("_decoded", "_map", "_rows_at", "_words", "fd", "rows", "shards")
@@ -160,7 +161,10 @@ class SharedClaimTable:
         self._map = mmap.mmap(fd, os.fstat(fd).st_size)
         self._words = memoryview(self._map).cast("Q")
         if self._words[CounterField.MAGIC] != _MAGIC:
-            raise ValueError("not a claim table")
+            raise ValueError(
+                "The worker's main process did not pass a claim table of this release of coordq. "
+                "If another release was installed while the worker ran, restart the worker."
+            )
         self.rows: int = self._words[CounterField.ROWS]
         self.shards: int = self._words[CounterField.SHARDS]
         self._rows_at = _rows_at(self.shards)

@@ -150,7 +150,7 @@ def test_other_files_are_refused(tmp_path_factory: pytest.TempPathFactory) -> No
     path.write_bytes(bytes(4096))
     fd = os.open(path, os.O_RDWR)
 
-    with pytest.raises(ValueError, match="not a claim table"):
+    with pytest.raises(ValueError, match="restart the worker"):
         SharedClaimTable(fd)
     os.close(fd)
 
