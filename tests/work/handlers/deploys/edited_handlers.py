@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from coordq import Agent, Backoff, Context, RateLimited, SyncContext
+from coordq import Agent, Backoff, Client, Context, RateLimited, SyncContext
 from coordq.errors import ApprovalRejected
 from tests.work.handlers.replay.generated_handlers import Declined, run_to_end
 
@@ -176,7 +176,8 @@ class Deployment:
         """For each version that has come to the edit: the first run in which it did."""
         self.effects: list[Effect] = []
         self.effects_of_run: list[Effect] = []
-        self.children: set[str] = set()
+        self.children: dict[str, Effect] = {}
+        """By task ID."""
         self.violations: list[str] = []
 
     def begin_run(self) -> None:
@@ -198,7 +199,20 @@ class Deployment:
         self.effects_of_run.append(effect)
         return self.effects.count(effect)
 
-    def note_hold(self, problem: str) -> None:
+    def _new_effects(self, client: Client) -> list[Effect]:
+        """Returns the effects that the last run has caused.
+
+        A run can end after it has stored a spawn, and before its branch has got the child's ID.
+        A replay is then the first to see that child, so the child's header says who spawned it.
+        """
+        earlier = {
+            effect
+            for task_id, effect in self.children.items()
+            if int(client.tasks.get(task_id).spec.headers["run"]) < self.runs
+        }
+        return [effect for effect in self.effects_of_run if effect not in earlier]
+
+    def note_hold(self, problem: str, client: Client) -> None:
         """Checks that the task had to be held, and brings its own version back."""
         own_version = NEW if self.version == OLD else OLD
         kind = self.program.edit_kind
@@ -207,8 +221,8 @@ class Deployment:
             self.violations.append(f"it was held with its own code: {problem}")
         elif is_free or own_version not in self.at_edit:
             self.violations.append(f"it was held needlessly: {problem}")
-        elif self.effects_of_run:
-            self.violations.append(f"it was held after {self.effects_of_run}: {problem}")
+        elif effects := self._new_effects(client):
+            self.violations.append(f"it was held after {effects}: {problem}")
         self.version = own_version
         self.was_held = True
 
@@ -313,9 +327,10 @@ class Interpreter:
 
     async def _child(self, statement: Statement, place: Place) -> None:
         effect = place.effect(statement.key)
-        task_id = await self.use(self.ctx.spawn, echo, {"site": effect.site}, key=statement.key)
+        options = {"key": statement.key, "headers": {"run": str(self.deployment.runs)}}
+        task_id = await self.use(self.ctx.spawn, echo, {"site": effect.site}, **options)
         if task_id not in self.deployment.children:
-            self.deployment.children.add(task_id)
+            self.deployment.children[task_id] = effect
             self.deployment.add(effect)
         self.saw(effect.site, await self.use(self.ctx.wait_for, task_id), effect.site)
 

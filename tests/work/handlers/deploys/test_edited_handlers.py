@@ -15,11 +15,14 @@ from coordq import Client
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.run import DurableRun
+from coordq.work.handlers.replay.scope import DurableCall
 from coordq.work.handlers.replay.steps import steps
 from coordq.work.handlers.replay.steps.step_results import load_result
+from coordq.work.tasks.journal.model import SPAWN
 from coordq.work.tasks.journal.parsed import ParsedJournal
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.edited_handlers import (
+    NEW,
     Deployment,
     Effect,
     Program,
@@ -64,7 +67,7 @@ def serve(client: Client, running: dict[str, Deployment], cache_size: int) -> di
         elif task.state.ended:
             deployment.violations.append(f"it ended with {task.error}")
         elif has_run and task.held and task.state == "scheduled":
-            deployment.note_hold((task.error or {})["problem"])
+            deployment.note_hold((task.error or {})["problem"], client)
             held[task_id] = deployment
         else:
             return False
@@ -169,6 +172,14 @@ def _without_position(run: DurableRun, body: bytes, **_: object) -> Any:
 _replace_checkpoint = DurableRun.replace_checkpoint
 
 
+async def _check_all_but_spawns(run: DurableRun, call: DurableCall) -> None:
+    if call.kind != SPAWN:
+        await _before_new_call(run, call)
+
+
+_before_new_call = DurableRun.before_new_call
+
+
 def _drops(program: Program, *kinds: str) -> bool:
     """Returns whether the new version lacks a call, which is of one of these kinds."""
     return program.edit_kind in {"remove", "rename"} and program.edit.blocks[0][0].kind in kinds
@@ -182,6 +193,12 @@ PLANTED_BUGS = {
     "no check before a new call": PlantedBug(
         (DurableRun, "before_new_call", _do_nothing),
         lambda program: program.edit_kind in {"insert", "rename"},
+    ),
+    "no check before a new spawn": PlantedBug(
+        (DurableRun, "before_new_call", _check_all_but_spawns),
+        lambda program: (
+            program.edit_kind == "insert" and program.edit.blocks[NEW][0].kind == "child"
+        ),
     ),
     "kept answers are ignored": PlantedBug(
         _changing(
