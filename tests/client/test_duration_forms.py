@@ -26,6 +26,7 @@ Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 OTHER_NUMBERS = {
     *("amount", "budget", "cost", "done", "total", "units", "weight", "factor", "chance"),
+    "tokens",
     *("load", "max_load", "importance", "min_importance", "min_agreement"),
     *("margin", "similarity", "threshold"),
     *("at", "by", "since", "until"),  # points in time

@@ -299,6 +299,9 @@ def test_a_fleet_tells_the_dead_from_the_living_across_a_step(
             client.tasks.enqueue("gated", {"path": str(kept)}, unique=str(number))
         wait_until(lambda: len(started(kept)) == 6)
         client.schedules.add("tick", "pid", every=1)
+        if has_leader:
+            # The step expires the victim's status, without which a leader cannot learn of it.
+            wait_until(lambda: sum(one.kind == "worker-joined" for one in client.events()) == 2)
 
         for pid in (victim.pid, *victim.children()):
             os.kill(pid, signal.SIGKILL)
