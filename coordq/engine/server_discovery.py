@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import redis
 from redis.crc import key_slot
@@ -204,6 +204,13 @@ class EmbeddedLocator:
 class SentinelLocator:
     """Locates the current Redis master by asking the sentinels."""
 
+    _promoted: ClassVar[Endpoint | None] = None
+    """The master after the last failover that any client in this process has noticed.
+
+    The other clients then ask their sentinels at once. Otherwise a handler's client could look on
+    the old master for a task that its worker has just claimed on the new one.
+    """
+
     def __init__(self, address: RedisURL) -> None:
         self._address = address
         self._hosts = list(address.hosts)
@@ -212,19 +219,22 @@ class SentinelLocator:
         self._known: Endpoint | None = None
         self._lock = ProcessLock()
         self._ask_at = 0.0
+        self._promoted_at_last_ask: Endpoint | None = None
         self._asking = ProcessLock()
 
     @property
     def must_ask(self) -> bool:
         """Whether the cached master address is stale, so that `replaced` will query Sentinel."""
-        return monotonic() >= self._ask_at
+        has_missed_failover = self._promoted not in (self._known, self._promoted_at_last_ask)
+        return has_missed_failover or monotonic() >= self._ask_at
 
     def replaced(self, endpoint: Endpoint, deadline: Deadline = NO_DEADLINE) -> bool:
         """Returns whether the sentinels report a master other than `endpoint`.
 
         A master that was replaced while frozen keeps accepting writes until a sentinel reconfigures
-        it, about ten seconds later, and those writes are lost. The sentinels are asked at most once
-        a second. While none of them answers, the last known master is trusted.
+        it, about ten seconds later, and those writes are lost. The sentinels are asked once a
+        second, and when another client has noticed a failover. While none of them answers, the last
+        known master is trusted.
         """
         if self.must_ask:
             with suppress(ConnectionLost), _holding(self._asking, deadline):
@@ -234,12 +244,14 @@ class SentinelLocator:
     def _confirm_master(self, deadline: Deadline) -> None:
         if not self.must_ask:
             return  # Another thread queried the sentinels while we waited for the lock.
+        promoted = self._promoted
         pause_s = MASTER_VALID_S
         try:
             self.locate(0, refresh=True, deadline=deadline)
         except (ConnectionLost, CoordqError):
             pause_s = SENTINELS_PAUSE_S
         self._ask_at = monotonic() + pause_s
+        self._promoted_at_last_ask = promoted
 
     def locate(
         self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
@@ -248,7 +260,10 @@ class SentinelLocator:
         with _holding(self._lock, deadline):
             if self._known is None or refresh:
                 host, port = self._ask_sentinels(deadline)
-                self._known = _endpoint_at(self._address, host, port)
+                master = _endpoint_at(self._address, host, port)
+                if self._known not in (None, master):
+                    SentinelLocator._promoted = master
+                self._known = master
             return self._known
 
     def _sentinel_endpoint(self, host: _Node) -> Endpoint:

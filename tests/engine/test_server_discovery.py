@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import coordq
 from coordq.base.ids import new_id
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.redis_errors import ConnectionLost
@@ -300,6 +301,31 @@ async def test_both_engines_leave_a_master_that_still_answers_when_it_was_replac
                 replies = [engine.execute(0, *get_port), await async_engine.execute(0, *get_port)]
 
     assert replies == [[b"port", b"%d" % promoted.port]] * 2
+
+
+@pytest.mark.quick
+async def test_all_clients_of_a_process_follow_the_first_that_finds_a_new_master(
+    new_server: Callable[..., Server],
+    redis_server: Server,
+    namespace: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise a handler's client would not find the task that its worker has just claimed."""
+    monkeypatch.setattr("coordq.engine.server_discovery.MASTER_VALID_S", 3600.0)
+    promoted = new_server()
+    with StubServer(sentinel=names_master(redis_server.port)) as sentinel:
+        url = f"redis+sentinel://{host_of(sentinel)}/mymaster?ns={namespace}"
+        async with coordq.connect_async(url) as late_async:
+            await late_async.queues.list()
+            with coordq.connect(url) as first, coordq.connect(url) as late:
+                late.queues.list()
+                sentinel.answers[b"SENTINEL"] = names_master(promoted.port)
+                assert first.engine.locator is not None
+                first.engine.locator.locate(0, refresh=True)
+                task_id = first.tasks.enqueue("job").id
+
+                assert late.tasks.get(task_id).name == "job"
+                assert (await late_async.tasks.get(task_id)).name == "job"
 
 
 @pytest.mark.quick
