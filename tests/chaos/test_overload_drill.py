@@ -36,8 +36,9 @@ def test_a_throttled_redis_makes_no_agent_repeat_its_call() -> None:
 
 @pytest.mark.integration
 @pytest.mark.long
+@pytest.mark.alone
 def test_the_drill_finds_heartbeats_that_are_stuck_behind_outcomes() -> None:
-    """A drill that cannot fail proves nothing."""
+    """A drill that cannot fail proves nothing. On a busy machine, it throttles less precisely."""
     done = drill("--kinds", "tasks", "--plant-bug", "pages-take-turns")
 
     assert re.search(r"repeated calls +\d+ FAILED", done.stdout), done.stdout + done.stderr

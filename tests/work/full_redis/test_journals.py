@@ -398,7 +398,11 @@ def test_ten_thousand_streamed_runs_fit_into_100_megabytes(
         ids: list[str] = []
         async with coordq.connect_async(server.url, namespace=namespace) as client:
             for first in range(0, 10_000, 50):
+                # A run's 80 kB stay for five seconds, so a fast machine could fill Redis with
+                # recent runs alone. At most 100 runs a second need 40 MB.
+                pace = asyncio.create_task(asyncio.sleep(0.5))
                 ids += await asyncio.gather(*(run(client, n) for n in range(first, first + 50)))
+                await pace
         return ids
 
     with coordq.connect(server.url, namespace=namespace) as client:
