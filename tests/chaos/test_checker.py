@@ -382,13 +382,16 @@ def test_with_the_setting_an_event_that_was_read_may_not_be_lost() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 99])
-def test_a_claim_may_have_a_lower_fence_than_a_later_one_that_was_lost(number: int) -> None:
-    """A failover can fall between two claims of the same millisecond."""
+@pytest.mark.parametrize("earlier_ms", [0, 1])
+def test_a_claim_may_have_a_lower_fence_than_a_later_one_that_was_lost(
+    number: int, earlier_ms: int
+) -> None:
+    """The old primary can grant a claim while the script of the new one runs."""
     builder = HistoryBuilder()
     builder.enqueue(A)
     builder.succeed(A, 20)
     claim = next(event for event in builder.history.events[0] if event.kind == "running")
-    later = replace(claim, at=f"{claim.ms}-{number}", subject=B, fence=21)
+    later = replace(claim, at=f"{claim.ms - earlier_ms}-{number}", subject=B, fence=21)
     builder.history.rolled_back_events[0] = [[later]]
 
     assert check(builder.history).violations == ()
@@ -400,6 +403,7 @@ def test_fences_grow_over_a_failover_too() -> None:
     builder.enqueue(A)
     builder.event(A, "running", 2, 20)
     builder.history.rolled_back_events[0] = [[builder.history.events[0].pop()]]
+    builder.ms += 1000  # the failover
     builder.succeed(A, 20)
 
     assert {one.rule for one in check(builder.history).violations} == {"fence"}

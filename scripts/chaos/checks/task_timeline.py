@@ -20,6 +20,8 @@ TRANSITIONS: Final = ENDS | OUTCOMES | RELEASES | OTHER_TRANSITIONS | {"requeued
 """Each of these events raises the version of a task by one."""
 ADMINISTRATIVE: Final = ("poison", "expired", "deadline")
 """Reasons of dead letters that no handler gave."""
+SCRIPT_MS: Final = 100
+"""How long a script may take on a busy machine, from reading the clock to writing its events."""
 
 
 @dataclass(slots=True)
@@ -67,7 +69,8 @@ def _lost_fences(history: History, shard: int) -> list[tuple[int, int]]:
     """Returns the fences that a failover lost together with their claims: (millisecond, fence).
 
     The old primary may grant claims beside the new one, and the two number their events
-    independently. So a lost claim is known to come first only if its millisecond is earlier.
+    independently. A fence is from the start of its script, and the event from its end. So a lost
+    claim is known to come first only if its event is earlier by more than SCRIPT_MS.
     """
     return [
         (event.ms, event.fence)
@@ -135,7 +138,7 @@ class _TaskEventScan:
         self._unique_keys[key] = event.subject
 
     def _started(self, event: Event, timeline: TaskTimeline) -> None:
-        while self._lost_fences and self._lost_fences[-1][0] < event.ms:
+        while self._lost_fences and self._lost_fences[-1][0] + SCRIPT_MS < event.ms:
             _, lost_fence = self._lost_fences.pop()
             self._highest = max(self._highest, lost_fence)
         if event.fence <= self._highest:
