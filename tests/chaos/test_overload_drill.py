@@ -38,7 +38,15 @@ def test_a_throttled_redis_makes_no_agent_repeat_its_call() -> None:
 @pytest.mark.long
 @pytest.mark.alone
 def test_the_drill_finds_heartbeats_that_are_stuck_behind_outcomes() -> None:
-    """A drill that cannot fail proves nothing. On a busy machine, it throttles less precisely."""
-    done = drill("--kinds", "tasks", "--plant-bug", "pages-take-turns")
+    """A drill that cannot fail proves nothing. A fast machine's Redis must be throttled harder."""
 
-    assert re.search(r"repeated calls +\d+ FAILED", done.stdout), done.stdout + done.stderr
+    def finds_the_bug(share: str) -> bool:
+        options = ("--share", share, "--timeout", "90", "--plant-bug", "pages-take-turns")
+        output = drill("--kinds", "tasks", *options).stdout
+        return bool(re.search(r"repeated calls +\d+ FAILED", output))
+
+    share = next(filter(finds_the_bug, ("0.05", "0.035", "0.025", "0.015")), None)
+    assert share is not None, "the bug has repeated no calls"
+
+    correct = drill("--kinds", "tasks", "--share", share)
+    assert correct.returncode == 0, correct.stdout + correct.stderr
