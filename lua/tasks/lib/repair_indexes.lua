@@ -26,15 +26,11 @@ local function ends_by_itself(kind, subject)
   if kind == DUE.RETENTION or kind == DUE.FLOW_CANCEL or kind == DUE.WAIT_EDGES then
     return #subject == LENGTH.ID
   end
+  -- A limiter's timer may outlive its waiting tasks. For example, a task of another shard can move
+  -- on to wait for another limiter, and shard 0 forgets a task that has stopped asking.
+  if kind == DUE.LIMIT_ROOM then return true end
   if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN or kind == DUE.PLAN_CHANGE then return true end
   return kind == DUE.PERMIT_CHECK or kind == DUE.REMOTE_WAIT or kind == DUE.CYCLE_SEARCH
-end
-
-local function is_limit_awaited(limiter)
-  if zset_has('pauses', limiter) then return true end
-  local waiting_key = KEYS[1] .. 'limit-waiting:' .. limiter
-  local remote_key = KEYS[1] .. 'limit-remote:' .. limiter
-  return redis.call('EXISTS', waiting_key, remote_key, KEYS[1] .. 'step-queue:' .. limiter) > 0
 end
 
 -- Returns whether a timer in ZSET due is still needed. `kind` is its DUE prefix, and `task` is the
@@ -62,7 +58,6 @@ local function repair_due(member)
   local kind = string.sub(member, 1, 1)
   local subject = string.sub(member, 2)
   if ends_by_itself(kind, subject) then return end
-  if kind == DUE.LIMIT_ROOM and is_limit_awaited(subject) then return end
   local task = load_record(string.sub(member, -LENGTH.ID))
   local has_prefix = #member > LENGTH.ID
   if has_prefix and is_still_due(kind, subject, task) then return end

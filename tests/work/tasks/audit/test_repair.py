@@ -170,7 +170,6 @@ def test_queue_names_may_contain_colons(shard: ShardClient) -> None:
     [
         ("due", UNKNOWN_ID, "a due time of a task that is not scheduled"),
         ("due", DUE.TOTAL_TIMEOUT + UNKNOWN_ID, "a time limit of a task that has ended"),
-        ("due", f"{DUE.LIMIT_ROOM}{'x' * 22}", "a time limit of a task that has ended"),
         ("waiting", UNKNOWN_ID, "wrongly listed as waiting"),
         ("signal-waiters:go", UNKNOWN_ID, "it listened for a signal that it did not wait for"),
         ("limit-waiting:x", UNKNOWN_ID, "limit x listed it, but it is not ready"),

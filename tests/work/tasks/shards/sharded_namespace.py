@@ -78,4 +78,4 @@ class ShardedNamespace:
         """Assert that `coordq queue audit` finds nothing."""
         for shard in range(SHARDS):
             report = Audit(self.client.engine, shard, dry_run=True).run()
-            assert not report.findings
+            assert not report.findings, report.findings

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coordq.engine.call import Call
+from coordq.engine.codes import DUE
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.shards.calls import (
@@ -226,6 +227,30 @@ def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, se
 
     assert {shards.state(one) for one in ids} == {"succeeded"}
     assert shards.keys("permits:", "permit:", "limit-waiting:", "outbox:") == []
+
+
+def test_a_wake_up_time_that_no_task_needs_is_no_damage(shards: ShardedNamespace) -> None:
+    """The last waiting task now waits for another limit. The timer stays until it fires."""
+    timer = DUE.LIMIT_ROOM + "api"
+    shards.client.limits.set("api", rate="1/day", burst=1)
+    shards[0].enqueue(limits=["api"])
+    shards.finish(*shards.claim(0))
+    shards[1].enqueue(limits=["api"])
+    assert shards.claim(1) == []
+
+    shards.client.limits.set("task:job", concurrency=1)
+    shards[0].enqueue()
+    assert len(shards.claim(0)) == 1
+    shards[1].make_due(timer)
+    assert shards.claim(1) == []
+
+    assert shards.keys("limit-remote:") == ["limit-remote:task:job"]
+    assert shards[0].execute("ZSCORE", shards[0].key("due"), timer)
+    shards.audit()
+
+    shards[0].make_due(timer)
+    shards[0].promote()
+    assert shards[0].execute("ZSCORE", shards[0].key("due"), timer) is None
 
 
 def decide(shards: ShardedNamespace, shard: int) -> Call[Any]:
