@@ -38,7 +38,7 @@ from coordq.work.tasks.calls.claim import (
 )
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome, finish
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.control_exceptions import Retry
+from coordq.work.tasks.control_exceptions import WAIT_MIN_MS, Retry
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.results.completion import CompletionKind
@@ -300,7 +300,8 @@ class InlineWorker:
         while True:
             promoted = await self._engine.run(promote_due(0))
             queues, routes = await self._read_ready()
-            has_more = promoted.due_in_ms == 0
+            # A run may suspend for the shortest possible time, only to register its waits in Redis.
+            has_more = promoted.due_in_ms is not None and promoted.due_in_ms <= WAIT_MIN_MS
             if routes:
                 nonce = secrets.token_hex(8)
                 served = only_queue or " ".join(queues)
@@ -308,7 +309,7 @@ class InlineWorker:
                 result = await self._engine.run(claim(0, request))
                 if result.claims:
                     return result.claims[0]
-                has_more = result.more or result.next_due_ms == 0
+                has_more = has_more or result.more or result.next_due_ms == 0
             if not has_more:
                 return None
 

@@ -200,6 +200,22 @@ def test_delays_are_skipped_in_the_order_of_time(runner: InlineRunner) -> None:
     assert events == ["hour 1", "delayed", "hour 2"]
 
 
+def test_the_shortest_suspensions_need_no_skipping(runner: InlineRunner) -> None:
+    """A run suspends for a millisecond to register its waits. That is no delay of the task.
+
+    Each sleep is another chance for the runner to find no task within that millisecond.
+    """
+
+    @Agent("local").task
+    async def naps(ctx: Context) -> None:
+        for _ in range(200):
+            await ctx.sleep(0.001)
+
+    naps.delay()
+
+    assert [task.state for task in runner.enqueued] == ["succeeded"]
+
+
 def test_a_wait_times_out_only_if_the_test_waits_for_it(runner: InlineRunner) -> None:
     """Otherwise no test could give the answer."""
 

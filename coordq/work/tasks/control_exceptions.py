@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import Entry
 
 WAIT_MAX_S: Final = 366 * 86_400.0
+WAIT_MIN_MS: Final = 1
+"""The shortest timeout in Redis. A run suspends for this long if it only registers its waits."""
 _ROUNDING_S: Final = 0.003
 """A margin that keeps a sleep from ending early when times are truncated to milliseconds."""
 
@@ -195,7 +197,7 @@ class Suspended(BaseException):
         has_passed = self.ends_at is not None and self.ends_at <= clock.monotonic()
         if timeout_s is None or has_passed:
             return 0
-        return max(1, round(timeout_s * 1000))
+        return max(WAIT_MIN_MS, round(timeout_s * 1000))
 
 
 class WaitRefused(Suspended):

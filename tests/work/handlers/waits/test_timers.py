@@ -105,6 +105,20 @@ def test_a_branch_gets_time_to_reach_its_step(
     assert run_once(client, handler).result == "answered"
 
 
+def test_a_burst_outlasts_the_shortest_suspensions(client: Client) -> None:
+    """A run suspends for a millisecond to register its waits. The worker must not exit meanwhile.
+
+    Each sleep is another chance for the worker to find no task within that millisecond.
+    """
+
+    async def handler(ctx: Context) -> str:
+        for _ in range(200):
+            await ctx.sleep(0.001)
+        return "awake"
+
+    assert run_once(client, handler).result == "awake"
+
+
 async def heartbeat() -> None:
     while True:  # noqa: ASYNC110
         await asyncio.sleep(0.01)

@@ -41,6 +41,7 @@ from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_err
 from coordq.work.process.redis_outages import RefusalBackoff
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, read_route, sharing_with
 from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
+from coordq.work.tasks.control_exceptions import WAIT_MIN_MS
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
 from coordq.work.tasks.stored_error import error_body
 from coordq.work.worker.child.claiming import consumer_rules
@@ -574,7 +575,10 @@ class TaskConsumer:
         has_more = await self._has_more_to_try(request, claimed) or claimed.more
         if has_more and self._slots.free > 0:
             self.request_claim()
-        if has_more or claimed.next_due_ms == 0:
+        # A run may suspend for the shortest possible time, only to register its waits in Redis. A
+        # `--burst` worker that exited at that moment would leave the task half done.
+        is_due_soon = claimed.next_due_ms is not None and claimed.next_due_ms <= WAIT_MIN_MS
+        if has_more or is_due_soon:
             tasks_seen += 1
         return tasks_seen
 
