@@ -4,10 +4,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Final
 
+VENV: Final = Path(__file__).resolve().parents[1] / ".venv"
 PROGRAMS: Final = {
     "chaos": "chaos.run_chaos",
     "soak": "chaos.soak",
@@ -31,6 +35,14 @@ PROGRAMS: Final = {
 }
 
 
+def restart_in_venv_if_needed() -> None:
+    """Continues in the checkout's .venv if this Python lacks coordq, as the system's does."""
+    python = VENV / "bin/python"
+    is_in_venv = Path(sys.prefix).resolve() == VENV.resolve()
+    if find_spec("coordq") is None and python.exists() and not is_in_venv:
+        os.execv(python, [str(python), *sys.argv])  # noqa: S606
+
+
 def main() -> int:
     """Passes the arguments after the program's name on to it, and returns its exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -40,9 +52,10 @@ def main() -> int:
     try:
         exit_code: int = import_module(PROGRAMS[name]).main()
     except ModuleNotFoundError as error:
-        sys.exit(f"{name}: {error}. Run ./scripts/install/dev, and then use .venv/bin/python.")
+        sys.exit(f"{name}: {error}. Run ./scripts/install/dev to install it in .venv.")
     return exit_code
 
 
 if __name__ == "__main__":
+    restart_in_venv_if_needed()
     sys.exit(main())

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -43,6 +45,19 @@ def test_peers_are_compared_with_the_packages_of_the_quick_tests() -> None:
 
     assert done.returncode == 0, done.stderr
     assert "drained from a backlog" in done.stdout
+
+
+def test_a_python_without_coordq_continues_in_the_checkouts_venv(tmp_path: Path) -> None:
+    """The README's reader types `scripts/run.py`, which starts the system's Python."""
+    shutil.copytree(SCRIPTS, tmp_path / "scripts")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    venv.create(tmp_path / "bare", symlinks=True)
+
+    command = [tmp_path / "bare/bin/python", "scripts/run.py", "compare-peers", "--help"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert "--rounds" in done.stdout
 
 
 @pytest.mark.parametrize(
