@@ -203,7 +203,7 @@ def test_delays_are_skipped_in_the_order_of_time(runner: InlineRunner) -> None:
 def test_the_shortest_suspensions_need_no_skipping(runner: InlineRunner) -> None:
     """A run suspends for a millisecond to register its waits. That is no delay of the task.
 
-    Each sleep is another chance for the runner to find no task within that millisecond.
+    These sleeps are equally short, and each is another chance for the runner to find no task.
     """
 
     @Agent("local").task

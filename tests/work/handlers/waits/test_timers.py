@@ -108,7 +108,7 @@ def test_a_branch_gets_time_to_reach_its_step(
 def test_a_burst_outlasts_the_shortest_suspensions(client: Client) -> None:
     """A run suspends for a millisecond to register its waits. The worker must not exit meanwhile.
 
-    Each sleep is another chance for the worker to find no task within that millisecond.
+    These sleeps are equally short, and each is another chance for the worker to find no task.
     """
 
     async def handler(ctx: Context) -> str:
