@@ -162,6 +162,22 @@ def test_a_lost_result_excuses_only_the_repetition_of_its_own_step() -> None:
     assert violated_rules([*again, began(4)], lost=lost) == "(step) step"
 
 
+def test_a_child_that_its_parent_has_lost_excuses_only_its_own_missing_steps() -> None:
+    """A failover can lose the parent's half of a spawn on another shard, and keep the child."""
+    child = [("step-began", B, "read#1", 1, 1, 10, 0), ("step-returned", B, "read#1", '["1.1.0"]')]
+    unlisted = [*child, *STORED, reviewed(WORD, spent=20)]
+    facts = [[WORD], [[A, "ask#1", ["2.1.0"], 10]], {A: [], B: []}, 20]
+    listed_again = [*child, *STORED, ("run-reviewed", json.dumps(facts))]
+    of_parent = [began(1, step="plan#1"), returned("1.1.0", "plan#1")]
+    lost = [lost_write(f"HSET spawned:{A} k:assistant digest {B}")]
+    of_sibling = [lost_write(f"HSET spawned:{A} k:assistant digest another")]
+
+    assert violated_rules(unlisted, lost=lost) == "(step)"
+    assert violated_rules(unlisted, lost=of_sibling) == "step"
+    assert violated_rules(listed_again, lost=lost) == "step"
+    assert "step" in violated_rules([*of_parent, *unlisted], lost=lost).split()
+
+
 def test_only_a_lost_answer_excuses_a_second_one() -> None:
     """Other writes may name the request too."""
     twice = [("approval-accepted", "r1")] * 2

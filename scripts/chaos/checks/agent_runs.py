@@ -116,9 +116,7 @@ def _without_lost(
     }
     return replace(
         run,
-        results=records.remove(
-            run.results, lambda result: lost.journal_entry(result.task_id, as_stored(result.words))
-        ),
+        results=records.remove(run.results, lambda result: _lost_result(history, root, result)),
         executions=records.remove(
             run.executions, lambda execution: lost.claim(execution.task_id, execution.fence)
         ),
@@ -129,6 +127,19 @@ def _without_lost(
         refusals=records.remove(run.refusals, lost_output),
         reviews=records.remove(run.reviews, lost_end),
     )
+
+
+def _lost_result(history: History, root: str, result: StoredResult) -> LostWrite | None:
+    """Returns the lost write because of which a step's result may be missing."""
+    if write := history.lost.journal_entry(result.task_id, as_stored(result.words)):
+        return write
+    # Spawning on another shard takes two writes. If only the first is lost, the child runs, but its
+    # parent does not list it, so that a reviewer cannot find its steps.
+    reviews = history.agent_runs[root].reviews
+    is_unlisted = any(result.task_id not in review.results for review in reviews)
+    if is_unlisted and result.task_id != root:
+        return history.lost.to_key(f"spawned:{root}", "HSET ", result.task_id)
+    return None
 
 
 def _first_results(run: AgentRun) -> dict[tuple[str, str], StoredResult]:
