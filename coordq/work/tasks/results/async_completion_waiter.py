@@ -18,7 +18,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
-from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.tasks.results.completion import CompletionKind, UnreadNotifications
 from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
 
 T = TypeVar("T")
@@ -42,13 +42,7 @@ class AsyncCompletionWaiter(Generic[T]):
         self._listeners: dict[int, asyncio.Task[None]] = {}
         self._tasks = BackgroundTasks()
         self._closed = False
-        self._has_given_up = False
-        """Whether any caller has stopped waiting before its task or flow ended.
-
-        Redis still sends that caller's notification. If the task is then retried, a later caller
-        could receive the outdated outcome. So once this flag is set, each notification is verified
-        by reading the task or flow again.
-        """
+        self._unread = UnreadNotifications()
 
     async def wait(self, subject: str, timeout: float | None) -> T:
         """Waits until a task or flow has ended, and returns it.
@@ -59,7 +53,9 @@ class AsyncCompletionWaiter(Generic[T]):
             await inline.runner.before_wait_async(self._engine, self._kind, subject, timeout)
         with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.reply_to))
-            if ended is None and (timeout is None or timeout > 0):
+            if ended is not None:
+                self._unread.note_direct_read(subject)
+            elif timeout is None or timeout > 0:
                 await check_may_block(self._engine, self._kind.noun, subject)
             return await wait(timeout) if ended is None else ended
 
@@ -83,7 +79,7 @@ class AsyncCompletionWaiter(Generic[T]):
         try:
             yield partial(self._receive, subject, future)
         except BaseException:
-            self._has_given_up = True
+            self._unread.note_abandoned_wait()
             raise
         finally:
             futures = waiting.get(subject, [])
@@ -130,8 +126,8 @@ class AsyncCompletionWaiter(Generic[T]):
             await connection.close()
 
     async def _deliver(self, waiting: _Waiting[T], subject: str, ended: T) -> None:
-        if self._has_given_up and subject in waiting:
-            # Read the current record, because the notification may be left over from an abandoned
+        if self._unread.may_include(subject) and subject in waiting:
+            # Read the current record, because the notification may be left over from an earlier
             # wait, and the task may have been retried since. If the record is gone or unreadable,
             # use the notification anyway.
             with suppress(NotFound, UnrecognizedData):
@@ -153,6 +149,7 @@ class AsyncCompletionWaiter(Generic[T]):
             watched = await self._engine.run(self._kind.watch(ids, self.reply_to))
             for subject, ended in zip(ids, watched, strict=False):
                 if ended is not None:
+                    self._unread.note_direct_read(subject)
                     _resolve(waiting, subject, ended)
             ids = ids[len(watched) :]
 

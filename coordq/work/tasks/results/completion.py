@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
@@ -12,6 +13,8 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
 
 T = TypeVar("T")
+READ_DIRECTLY_MAX: Final = 10_000
+"""How many IDs `UnreadNotifications` remembers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,33 @@ class CompletionKind(Generic[T]):
 
 
 TASKS: Final = CompletionKind("task", queries.notify_on_completion, queries.read_completion)
+
+
+class UnreadNotifications:
+    """Tells whether a notification may be left over from an earlier wait of this client.
+
+    Redis sends a notification even if its caller has stopped waiting, or has read the outcome
+    directly. If the task is then retried, a later caller could receive the outdated outcome. So a
+    waiter verifies such a notification by reading the task or flow again.
+    """
+
+    def __init__(self) -> None:
+        self._has_abandoned_wait = False
+        self._read_directly: OrderedDict[str, None] = OrderedDict()
+
+    def note_abandoned_wait(self) -> None:
+        """Records that a caller has stopped waiting. Its notification may come at any time."""
+        self._has_abandoned_wait = True
+
+    def note_direct_read(self, subject: str) -> None:
+        """Records that a caller has got the outcome of a task or flow without its notification."""
+        self._read_directly[subject] = None
+        if len(self._read_directly) > READ_DIRECTLY_MAX:
+            self._read_directly.popitem(last=False)
+
+    def may_include(self, subject: str) -> bool:
+        """Returns whether a notification for this task or flow ID may be outdated."""
+        return self._has_abandoned_wait or subject in self._read_directly
 
 
 def held_timeout(task_id: str) -> WaitTimeout:

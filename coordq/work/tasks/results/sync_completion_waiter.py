@@ -22,7 +22,7 @@ from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound
 from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
-from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.tasks.results.completion import CompletionKind, UnreadNotifications
 
 T = TypeVar("T")
 _Inbox: TypeAlias = "queue.SimpleQueue[Any]"
@@ -61,13 +61,7 @@ class CompletionWaiter(Generic[T]):
         self._engine = engine
         self._kind = kind
         self._reply_list = ProcessLocal(_ReplyList)
-        self._has_given_up = False
-        """Whether any caller has stopped waiting before its task or flow ended.
-
-        Redis still sends that caller's notification. If the task is then retried, a later caller
-        could receive the outdated outcome. So once this flag is set, each notification is verified
-        by reading the task or flow again.
-        """
+        self._unread = UnreadNotifications()
 
     @property
     def reply_to(self) -> str:
@@ -79,7 +73,7 @@ class CompletionWaiter(Generic[T]):
         if inline.runner is not None and timeout != 0:
             inline.runner.before_wait(self._engine, self._kind, subject, timeout)
         with self.expect(subject) as wait:
-            (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
+            ended = self._look_up(subject)
             if ended is None and (timeout is None or timeout > 0):
                 check_may_block(self._engine, self._kind.noun, subject)
             return wait(timeout) if ended is None else ended
@@ -95,7 +89,7 @@ class CompletionWaiter(Generic[T]):
         try:
             yield partial(self._receive, subject, inbox, receivers)
         except BaseException:
-            self._has_given_up = True
+            self._unread.note_abandoned_wait()
             raise
         finally:
             with reply_list.lock:
@@ -117,18 +111,26 @@ class CompletionWaiter(Generic[T]):
             block_s = detector.block_s(left_s) if detector else min(left_s, BLOCK_S)
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)
             if ended is None:  # Poll directly, because a failover may have lost the notification.
-                (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
-            elif self._has_given_up:
+                ended = self._look_up(subject)
+            elif self._unread.may_include(subject):
                 # Read the current record, because the notification may be left over from an
-                # abandoned wait, and the task may have been retried since. If the record has
+                # earlier wait, and the task may have been retried since. If the record has
                 # expired, use the notification anyway.
                 with suppress(NotFound):
-                    (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
+                    ended = self._look_up(subject)
             if ended is not None:
                 return ended
             if detector:
                 detector.check([subject])
         raise self._kind.too_late(subject, timeout or 0)
+
+    def _look_up(self, subject: str) -> T | None:
+        """Returns a task or flow that has ended. Otherwise asks Redis for a notification."""
+        ended: T | None
+        (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
+        if ended is not None:
+            self._unread.note_direct_read(subject)
+        return ended
 
     def _next(
         self, shard: int, inbox: _Inbox, receivers: dict[_Inbox, None], until: float
