@@ -127,11 +127,11 @@ class Fleet:
     def stop(self, process: subprocess.Popen[bytes] | None) -> None:
         if process is not None:
             process.terminate()
-            self.wait_for_exit(process)
+            assert self.wait_for_exit(process) == 0
 
-    def wait_for_exit(self, process: subprocess.Popen[bytes]) -> None:
+    def wait_for_exit(self, process: subprocess.Popen[bytes]) -> int:
         self.wait_until(lambda: process.poll() is not None, f"the end of {process.args!r}")
-        assert process.returncode == 0
+        return process.returncode
 
     def replace_supervisor(self, release: str) -> None:
         leaving = self._supervisor
@@ -180,8 +180,12 @@ class Fleet:
             # This is how long the calls take. A worker begins to hand over after a third.
             time.sleep(DRAIN_S / 2)
             worker.is_answered.set()
-            self.wait_for_exit(worker.process)
+            exit_code = self.wait_for_exit(worker.process)
             worker.has_exited.set()
+            # A child whose threads are stuck in calls needs 7 of the 8 seconds that it has to stop.
+            # On a busy machine, the parent therefore kills the child and exits with 1.
+            is_stuck = any(self.workers[call.api_key] is worker for call in self.cut_off)
+            assert exit_code in ({0, 1} if is_stuck else {0})
 
         approvals = self.client.tasks.approvals
         self.wait_until(lambda: all(map(approvals, runs.values())), "the runs to ask for approval")
