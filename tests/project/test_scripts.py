@@ -53,7 +53,7 @@ def test_a_python_without_coordq_continues_in_the_checkouts_venv(tmp_path: Path)
     (tmp_path / ".venv").symlink_to(sys.prefix)
     venv.create(tmp_path / "bare", symlinks=True)
 
-    command = [tmp_path / "bare/bin/python", "scripts/run.py", "compare-peers", "--help"]
+    command = [f"{tmp_path}/bare/bin/python", "scripts/run.py", "compare-peers", "--help"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stderr

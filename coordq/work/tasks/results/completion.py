@@ -23,7 +23,7 @@ class CompletionKind(Generic[T]):
 
     noun: str
     """The word to use in messages: "task" or "flow"."""
-    watch: Callable[[Sequence[str], str], Call[Any]]
+    watch: Callable[[Sequence[str], str], Call[list[T | None]]]
     """A function that takes IDs on one shard and a reply list's name, and builds a script call.
 
     The call returns each task or flow that has ended, and None for each unfinished one. When an

@@ -126,7 +126,6 @@ class CompletionWaiter(Generic[T]):
 
     def _look_up(self, subject: str) -> T | None:
         """Returns a task or flow that has ended. Otherwise asks Redis for a notification."""
-        ended: T | None
         (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
         if ended is not None:
             self._unread.note_direct_read(subject)
