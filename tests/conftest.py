@@ -168,6 +168,12 @@ def _plain_environment() -> None:
     os.environ["COORDQ_MEMORY_EMBEDDER"] = "none"  # a test that wants a model asks for it
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _own_folder_for_nested_pytest(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A pytest that a test starts would otherwise spend minutes deleting earlier runs' folders."""
+    os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("nested"))
+
+
 @pytest.fixture(autouse=True)
 def _restore_logging() -> Iterator[None]:
     """A command run in this process sets up logging of its own."""
