@@ -235,6 +235,7 @@ LUA_KEYS = {
         "ZSET, capped, see engine/check_data_loss."
     ),
     "marks:server": "The server that wrote the last mark, and its clock jumps: HASH.",
+    "server-info": "A copy of INFO, if the server does not let scripts call it: STRING, expires.",
     "data-losses": "The periods in which writes were lost: LIST, capped, expires.",
     "needs:<task_id>": (
         "Tasks whose records are kept because this task needs them: LIST, see tasks/lib/needs."

@@ -86,6 +86,8 @@ class LossyProxy:
         self._target = port
         self.port = 0
         self.dropped = self.stalled = 0
+        self.rewrite: Callable[[bytes], bytes] = bytes
+        """Changes each request on its way to the server."""
         self._delay_s = (0.0, 0.0)
         self._flowing = asyncio.Event()
         self._flowing.set()
@@ -245,7 +247,7 @@ class LossyProxy:
                 self._count(rule)
                 return
             link.awaited.append(rule)
-            link.server.write(frame)
+            link.server.write(self.rewrite(frame))
             with contextlib.suppress(OSError):
                 await link.server.drain()
 

@@ -17,13 +17,13 @@ from tests.servers import HOST
 from tests.stream_servers import close_server
 
 
-def make_certificate(folder: Path) -> tuple[Path, Path]:
-    """A certificate for 127.0.0.1 that is its own authority, and its key."""
+def make_certificate(folder: Path, name: str = f"IP:{HOST}") -> tuple[Path, Path]:
+    """A certificate for `name` that is its own authority, and its key."""
     if shutil.which("openssl") is None:
         pytest.skip("no openssl on PATH")
     command = (
-        "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -subj /O=test "
-        "-addext subjectAltName=IP:127.0.0.1 -out cert.pem -keyout key.pem"
+        "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 "
+        f"-subj /O={folder.name} -addext subjectAltName={name} -out cert.pem -keyout key.pem"
     )
     subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
     return folder / "cert.pem", folder / "key.pem"

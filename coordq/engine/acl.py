@@ -89,19 +89,22 @@ def key_rule(namespace: str) -> str:
     return f"~{keys.root(namespace, '*')}*"
 
 
-def check_rights(namespace: str, shard: int) -> Call[None]:
+def check_rights(namespace: str, shard: int) -> Call[bool]:
     """Returns a call that raises RedisAccessDenied if the user's permissions match no role.
 
     The user must be allowed either every command that the scripts use, or all reads and no writes.
     Otherwise a script could fail halfway through its writes, or mistake a denial for missing data.
+
+    The call's result says whether the server hides INFO from scripts; see `server_info.py`.
     """
 
-    def read(reply: list[bytes]) -> None:
-        denied = {name.decode() for name in reply}
+    def read(reply: list[bytes]) -> bool:
+        hides_info = b"info" in reply
+        denied = {name.decode() for name in reply} - {"info"}
         if not denied:
             # Usually no command is denied. Return early, because the check below has to read all
             # Lua files.
-            return
+            return hides_info
         # Treat the user as a writer if any write command is allowed. Ignore XREADGROUP, which Redis
         # also allows for users with read-only key permissions (%R~).
         allowed_writes = set(script_commands(WRITES)) - denied - {"xreadgroup"}
@@ -112,9 +115,11 @@ def check_rights(namespace: str, shard: int) -> Call[None]:
                 f"No script was run: the Redis user lacks {missing} on {key_rule(namespace)}. "
                 f"Apply the rules that `coordq acl {role} --namespace {namespace}` prints."
             )
+        return hides_info
 
     sample_key = f"{keys.root(namespace, shard)}any-key"
-    return Call("engine/check_rights", shard, (sample_key, *READS.split(), *WRITES.split()), read)
+    args = (sample_key, "info", *READS.split(), *WRITES.split())
+    return Call("engine/check_rights", shard, args, read)
 
 
 def access_denied(reply: str, operation: str, namespace: str) -> RedisAccessDenied:

@@ -29,9 +29,20 @@ STUCK_AFTER_S: Final = 0.5
 Normally, a call's timeout detects a frozen server. This check covers callers that always cancel
 their calls before that timeout.
 """
+
+
+class _TLSConnection(redis.asyncio.SSLConnection):
+    """redis-py's TLS connection, which verifies `server_name` instead of its host."""
+
+    server_name: str
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        return {**super()._connection_arguments(), "server_hostname": self.server_name}
+
+
 _CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
     "tcp": redis.asyncio.Connection,
-    "ssl": redis.asyncio.SSLConnection,
+    "ssl": _TLSConnection,
     "unix": redis.asyncio.UnixDomainSocketConnection,
 }
 _inherited: Final[list[Any]] = []
@@ -216,6 +227,7 @@ def _make_connection(endpoint: Endpoint, options: dict[str, Any]) -> Any:
     disable_client_info(connection)
     if endpoint.kind == "ssl":
         connection.ssl_context.context = tls.make_context(options)
+        connection.server_name = tls.server_name(connection.host, options)
     return connection
 
 

@@ -115,12 +115,14 @@ class MakeRoomResult(NamedTuple):
     """Whether running tasks may still write past `maxmemory`. See lua/lib/reserve.lua."""
 
 
-def make_room(shard: int) -> Call[MakeRoomResult]:
+def make_room(shard: int, *, is_full: bool = False) -> Call[MakeRoomResult]:
     """Returns a call that deletes a batch of expendable data from a nearly full Redis.
 
-    The engines run it when a script fails for lack of memory, before they raise RedisFull.
+    The engines run it with `is_full` when a script fails for lack of memory, before they raise
+    RedisFull.
     """
-    return Call("engine/make_room", shard, (), lambda reply: MakeRoomResult(*map(bool, reply)))
+    args = (int(is_full),)
+    return Call("engine/make_room", shard, args, lambda reply: MakeRoomResult(*map(bool, reply)))
 
 
 def sum_of_pages(reply: list[Any]) -> int:

@@ -14,6 +14,7 @@ from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Confirmation, Durability
 from coordq.engine.redis_errors import TooManyClients
 from coordq.engine.redis_url import RedisURL
+from coordq.engine.server_info import InfoCopies
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption
 
@@ -44,6 +45,7 @@ class EngineBase:
 
         The set is cleared after an outage or a permission error.
         """
+        self.info_copies = InfoCopies()
         self.loss_detector = LossDetector(address.kind, address.path)
         self.uses_default_url = False
         """Whether the default client fell back to the embedded server, because no URL is set."""

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from coordq.base import clock, handler_state
-from coordq.engine import acl, schema, scripts
+from coordq.engine import acl, schema, scripts, server_info
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
@@ -163,7 +163,7 @@ class AsyncAbstractEngine(EngineBase, ABC):
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
         if is_stored and not isinstance(denied, Exception):
-            check_rights.read(denied)
+            self.info_copies.reset(0, is_needed=check_rights.read(denied))
             self.rights_checked.add(0)
             self.shards = hello.read(layout)
         else:
@@ -330,7 +330,8 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         engine = self._engine
         if self.shard not in engine.rights_checked:
             check = acl.check_rights(engine.namespace, self.shard)
-            check.read(await self._run_by_sha_or_source(check, engine.encoder.pack(check)))
+            denied = await self._run_by_sha_or_source(check, engine.encoder.pack(check))
+            engine.info_copies.reset(self.shard, is_needed=check.read(denied))
             engine.rights_checked.add(self.shard)
             engine.loss_detector.checked.discard(self.shard)
         if self.shard not in engine.loss_detector.checked:
@@ -386,7 +387,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         engine = self._engine
         count = 1 if engine.address.kind == "cluster" else engine.shards
         for offset in range(count):
-            call = make_room((self.shard + offset) % engine.shards)
+            call = make_room((self.shard + offset) % engine.shards, is_full=True)
             room = call.read(await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
             if room.has_deleted:
                 break
@@ -417,7 +418,23 @@ class AsyncShardConnection(ABC, Generic[E, C]):
                 read_reply(call, await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
         detector.checked.add(self.shard)
 
+    async def _copy_info(self, shard: int) -> None:
+        """Stores a copy of INFO for the scripts of a shard on this connection's server."""
+        engine = self._engine
+        info = None
+        with ignore_refused_command():
+            info = await self._round_trip(pack(("INFO",)), "INFO")
+        if info is None:
+            engine.info_copies.reset(shard, is_needed=False)
+            return
+        call = server_info.copy_info(shard, info)
+        with skip_replica_wait():
+            await self._run_by_sha_or_source(call, engine.encoder.pack(call))
+        engine.info_copies.copied_at[shard] = clock.monotonic()
+
     async def _run_by_sha_or_source(self, call: Call[Any], packed: bytes) -> Any:
+        if self._engine.info_copies.is_due(call):
+            await self._copy_info(call.shard)
         try:
             return await self._round_trip(packed, call.script)
         except NoScriptError:

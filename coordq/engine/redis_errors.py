@@ -36,6 +36,8 @@ REPLACED: Final = "the sentinels now report a different master"
 """The error message for a reply from a server that is no longer the master."""
 NO_WRITES: Final = ("READONLY", "NOREPLICAS", "MISCONF")
 """Error codes that mean the server rejects writes. They may appear in the middle of a message."""
+NO_MEMORY: Final = ("OOM command not allowed", "DB capacity quota exceeded")
+"""What Redis and Upstash say when they are full. It may appear in the middle of a message."""
 LOGIN_REFUSED: Final = (
     "WRONGPASS",
     "NOAUTH",
@@ -207,7 +209,7 @@ def _write_error(text: str, script: str) -> Exception | None:
         return _read_only_error(text)
     if text.startswith("CANNOTORDER "):
         return InvalidInput(text.removeprefix("CANNOTORDER "), code="cannot-order")
-    if "OOM command not allowed" in text or text.startswith("OOM"):
+    if text.startswith("OOM") or any(words in text for words in NO_MEMORY):
         return RedisFull(
             "Redis is at maxmemory and takes no new work; running work continues. "
             "Run `coordq doctor` to see what uses the memory, or raise maxmemory."

@@ -63,6 +63,8 @@ class Script:
 
     See lua/lib/reserve.lua.
     """
+    reads_info: bool
+    """Whether the script may need a copy of INFO. See lua/lib/server_info.lua."""
     runs_once: bool
     """Whether the script deduplicates retries, using a nonce that is passed as its last argument.
 
@@ -254,6 +256,8 @@ def load(name: str) -> Script:
         rest=next((argument for dots, argument in declared if dots), None),
         checks_layout="lib/layout" in included,
         may_use_reserve="lib/reserve" in included,
+        # `included` lacks the libraries that are included inside a block.
+        reads_info="function read_info(" in source,
         runs_once=runs_once,
         embedded=embedded,
     )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
@@ -118,6 +119,11 @@ class _NodeClient:
                     info = self._exchange(("INFO",), deadline)
                     schema.check_mode(schema.read_info(info), self._address)
             raise translate(error, " ".join(command[:2])) from error
+
+    @property
+    def has_only_host_names(self) -> bool:
+        """Whether the node that has just answered has a certificate without IP addresses."""
+        return self._connection is not None and self._connection.has_only_host_names
 
     def _connect(self, endpoint: Endpoint, deadline: Deadline) -> RedisPyConnection:
         options = connection_options(endpoint, name="coordq", reply_timeout_s=CONNECT_TIMEOUT_S)
@@ -377,6 +383,11 @@ class ClusterLocator:
                     break
             else:
                 self._hash_slots, known = _read_hash_slots(reply, host)
+                if not self._client.has_answered and self._client.has_only_host_names:
+                    # Azure gives the IP addresses of its nodes, but they all have a certificate for
+                    # the host name in the URL. The first answer is always from a host in the URL.
+                    options = {**self._address.options, "ssl_cluster_name": host}
+                    self._address = replace(self._address, options=options)
                 self._client.has_answered = True
                 asked_count = len(failures) + 1
                 asked = self._nodes[:asked_count]

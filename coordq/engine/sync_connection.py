@@ -34,7 +34,8 @@ class TLSConnection(redis.SSLConnection):
         context = tls.make_context(self._tls_options)
         # Override the private `_connect`, the only suitable method in all redis-py versions.
         with redis.Connection._connect(self) as plain:  # noqa: SLF001
-            return context.wrap_socket(plain, server_hostname=self.host)
+            name = tls.server_name(self.host, self._tls_options)
+            return context.wrap_socket(plain, server_hostname=name)
 
 
 class UnixConnection(redis.UnixDomainSocketConnection):
@@ -93,6 +94,11 @@ class RedisPyConnection:
         except redis.RedisError:
             self.close()
             raise
+
+    @property
+    def has_only_host_names(self) -> bool:
+        """Whether the server has a verified certificate that lists no IP address."""
+        return tls.has_only_host_names(self._socket)
 
     def set_timeout(self, seconds: float) -> None:
         """Sets the socket timeout for later calls of `send` and `receive`."""

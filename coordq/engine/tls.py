@@ -7,8 +7,10 @@ its async connections lack several of the parameters.
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Mapping
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +24,27 @@ _VERIFY_MODES: Final = {
 def without_tls_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the connection options without the `ssl_` options, which coordq applies itself."""
     return {name: value for name, value in options.items() if not name.startswith("ssl_")}
+
+
+def server_name(host: str, options: Mapping[str, Any]) -> str:
+    """Returns the host name or IP address that the server's certificate must have.
+
+    This is `host`, unless that is an IP address and `ClusterLocator` has set the internal option
+    `ssl_cluster_name`.
+    """
+    try:
+        ip_address(host)
+    except ValueError:
+        return host
+    return str(options.get("ssl_cluster_name", host))
+
+
+def has_only_host_names(connection: socket.socket) -> bool:
+    """Returns whether a connection has verified a certificate that lists no IP address."""
+    certificate: Any = connection.getpeercert() if isinstance(connection, ssl.SSLSocket) else None
+    if not certificate:
+        return False
+    return all(kind != "IP Address" for kind, _ in certificate.get("subjectAltName", ()))
 
 
 def make_context(options: Mapping[str, Any]) -> ssl.SSLContext:

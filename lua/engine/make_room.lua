@@ -3,6 +3,8 @@ engine/make_room: deletes one page of expendable data from a nearly full Redis.
 
 KEYS[1]  root      prefix of every key of the shard
 
+ARGV[1]  is_full   1 if Redis has just rejected the caller's write for lack of memory, else 0
+
 Returns  {has_deleted, has_reserve}
          has_deleted  1 if the call has made progress, in which case another call may delete more
          has_reserve  1 if running tasks may still write, see lib/reserve
@@ -10,6 +12,7 @@ Returns  {has_deleted, has_reserve}
 Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first. Next
 come the large arguments of ended tasks, the journals and output of succeeded tasks, and then
 results that are None (see tasks/lib/spare_data). Within each kind, the oldest data goes first.
+A server that hides its memory use or its limit counts as nearly full only if `is_full` says so.
 
 The leader calls this script regularly. Any client also calls it when Redis has rejected a script
 for lack of memory.
@@ -30,7 +33,10 @@ local RESULT_KEPT_MS = 5000
 local GENERATIONS_MAX = 10
 -- Callers go through all postponed tasks at most this often.
 local POSTPONED_MS = 60000
+-- How much one call frees if the server does not say how full it is.
+local UNMEASURED_BYTES = 1024 * 1024
 local wanted_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
+if ARG.is_full == '1' and read_memory_use() == 0 then wanted_bytes = UNMEASURED_BYTES end
 if wanted_bytes == 0 then return { 0, 1 } end
 
 -- Returns the oldest stream entry whose ID is at most `last_id`, or nil.

@@ -31,8 +31,8 @@ end
 
 -- Returns a string that changes whenever the server restarts (run_id) or is promoted (replid2).
 local function server_identity()
-  local ok, info = pcall(redis.call, 'INFO', 'server', 'replication') -- fakeredis has no INFO
-  if not ok then return '' end
+  --- @include lib/server_info
+  local info = read_info('server', 'replication')
   local run = string.match(info, 'run_id:(%x+)') or ''
   return run .. (string.match(info, 'master_replid2:(%x+)') or '')
 end

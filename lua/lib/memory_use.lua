@@ -4,9 +4,10 @@ lib/memory_use: reports how close Redis is to maxmemory.
 -- Returns the bytes that count towards maxmemory, and maxmemory. Both are 0 if the server has no
 -- limit, or does not report it.
 local function read_memory_use()
-  local has_info, info = pcall(redis.call, 'INFO', 'memory') -- fakeredis has no INFO
+  --- @include lib/server_info
+  local info = read_info('memory')
   local function field(name)
-    return tonumber(has_info and string.match(info, '\n' .. name .. ':(%d+)') or 0)
+    return tonumber(string.match(info, '\n' .. name .. ':(%d+)') or 0)
   end
   local maxmemory = field('maxmemory')
   if maxmemory == 0 then return 0, 0 end

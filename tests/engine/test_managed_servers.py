@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
+import redis
 
 from coordq import connect, connect_async, errors
 from coordq.engine import schema
+from coordq.engine.redis_errors import translate
 from coordq.engine.redis_url import parse, wrong_url
 from coordq.interfaces.checks.server_checks import check_info
 from tests.clusters import Cluster
 from tests.engine.stub_server import StubServer, bulk
 from tests.fixtures.commands import Shell
 from tests.replicas import SentinelGroup
-from tests.servers import ManagedServer, Server
+from tests.servers import HOST, ManagedServer, Server
+from tests.tls import make_certificate, tls_proxy
+from tests.waiting import wait_until
 
 
 @pytest.fixture(params=["removed", "forbidden"])
@@ -169,3 +175,54 @@ def test_a_cluster_is_recognized_though_it_refuses_the_database() -> None:
         pytest.raises(errors.InvalidInput, match="is a node of a Cluster"),
     ):
         connect(node.url.removesuffix("0") + "3")
+
+
+def test_the_error_of_a_full_upstash_is_redis_full() -> None:
+    for text in ("DB capacity quota exceeded", "Error running script: DB capacity quota exceeded"):
+        assert isinstance(translate(redis.ResponseError(text), "tasks/enqueue"), errors.RedisFull)
+
+
+@contextmanager
+def cluster_behind_tls(
+    node: Server, seed_certificate: tuple[Path, Path], node_certificate: tuple[Path, Path]
+) -> Iterator[str]:
+    """Yields the URL of a Cluster that has a host name, but gives its node's IP address."""
+    with (
+        tls_proxy(node.port, seed_certificate) as seed_port,
+        tls_proxy(node.port, node_certificate) as node_port,
+    ):
+        node.restart(cluster_announce_ip=HOST, cluster_announce_port=str(node_port))
+        node.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        wait_until(lambda: b"cluster_state:ok" in node.ask("CLUSTER", "INFO"))
+        authorities = seed_certificate[0].read_text() + node_certificate[0].read_text()
+        yield f"rediss+cluster://localhost:{seed_port}?ssl_ca_data={quote(authorities)}"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("seed_name", "node_name", "is_trusted"),
+    [
+        ("DNS:localhost", "DNS:localhost", True),
+        (f"DNS:localhost,IP:{HOST}", f"IP:{HOST}", True),
+        ("DNS:localhost", "DNS:other.example", False),
+    ],
+    ids=["as on Azure", "a certificate for each address", "another name"],
+)
+async def test_the_nodes_of_a_cluster_are_verified_by_name_or_by_address(
+    new_server: Callable[..., Server],
+    tmp_path_factory: pytest.TempPathFactory,
+    seed_name: str,
+    node_name: str,
+    *,
+    is_trusted: bool,
+) -> None:
+    seed = make_certificate(tmp_path_factory.mktemp("seed"), seed_name)
+    node = make_certificate(tmp_path_factory.mktemp("node"), node_name)
+    refused = pytest.raises(errors.RedisAccessDenied, match="mismatch")
+
+    with cluster_behind_tls(new_server(cluster_enabled="yes"), seed, node) as url:
+        with nullcontext() if is_trusted else refused, connect(url) as client:
+            client.tasks.enqueue("mail")
+        with nullcontext() if is_trusted else refused:
+            async with connect_async(url) as async_client:
+                await async_client.tasks.enqueue("mail")

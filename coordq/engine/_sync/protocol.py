@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from coordq.base import clock, handler_state
-from coordq.engine import acl, schema, scripts
+from coordq.engine import acl, schema, scripts, server_info
 from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
@@ -160,7 +160,7 @@ class AbstractEngine(EngineBase, ABC):
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
         if is_stored and not isinstance(denied, Exception):
-            check_rights.read(denied)
+            self.info_copies.reset(0, is_needed=check_rights.read(denied))
             self.rights_checked.add(0)
             self.shards = hello.read(layout)
         else:
@@ -325,7 +325,8 @@ class ShardConnection(ABC, Generic[E, C]):
         engine = self._engine
         if self.shard not in engine.rights_checked:
             check = acl.check_rights(engine.namespace, self.shard)
-            check.read(self._run_by_sha_or_source(check, engine.encoder.pack(check)))
+            denied = self._run_by_sha_or_source(check, engine.encoder.pack(check))
+            engine.info_copies.reset(self.shard, is_needed=check.read(denied))
             engine.rights_checked.add(self.shard)
             engine.loss_detector.checked.discard(self.shard)
         if self.shard not in engine.loss_detector.checked:
@@ -381,7 +382,7 @@ class ShardConnection(ABC, Generic[E, C]):
         engine = self._engine
         count = 1 if engine.address.kind == "cluster" else engine.shards
         for offset in range(count):
-            call = make_room((self.shard + offset) % engine.shards)
+            call = make_room((self.shard + offset) % engine.shards, is_full=True)
             room = call.read(self._run_by_sha_or_source(call, engine.encoder.pack(call)))
             if room.has_deleted:
                 break
@@ -412,7 +413,23 @@ class ShardConnection(ABC, Generic[E, C]):
                 read_reply(call, self._run_by_sha_or_source(call, engine.encoder.pack(call)))
         detector.checked.add(self.shard)
 
+    def _copy_info(self, shard: int) -> None:
+        """Stores a copy of INFO for the scripts of a shard on this connection's server."""
+        engine = self._engine
+        info = None
+        with ignore_refused_command():
+            info = self._round_trip(pack(("INFO",)), "INFO")
+        if info is None:
+            engine.info_copies.reset(shard, is_needed=False)
+            return
+        call = server_info.copy_info(shard, info)
+        with skip_replica_wait():
+            self._run_by_sha_or_source(call, engine.encoder.pack(call))
+        engine.info_copies.copied_at[shard] = clock.monotonic()
+
     def _run_by_sha_or_source(self, call: Call[Any], packed: bytes) -> Any:
+        if self._engine.info_copies.is_due(call):
+            self._copy_info(call.shard)
         try:
             return self._round_trip(packed, call.script)
         except NoScriptError:

@@ -87,9 +87,9 @@ do
   -- Returns how many bytes the agents' memory may use in Redis, or 0 if Redis has no maxmemory.
   function memory.limit()
     if not limit then
-      local ok, info = pcall(redis.call, 'INFO', 'memory') -- fakeredis has no INFO
-      limit =
-        math.ceil(MAXMEMORY_SHARE * tonumber(ok and string.match(info, '\nmaxmemory:(%d+)') or 0))
+      --- @include lib/server_info
+      local maxmemory = string.match(read_info('memory'), '\nmaxmemory:(%d+)')
+      limit = math.ceil(MAXMEMORY_SHARE * tonumber(maxmemory or 0))
     end
     return limit
   end
