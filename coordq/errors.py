@@ -224,7 +224,7 @@ class WrongColdStore(Refused):
 
 
 class NotReplicated(RedisUnreachable):
-    """Too few replicas confirmed in time (durability=replicas). Retry the call. Facts: ids."""
+    """Too few replicas of Redis confirmed in time. Retry the call. Facts: ids."""
 
 
 class UnrecognizedData(CoordqError):

@@ -19,6 +19,7 @@ from coordq.engine.async_socket import AsyncSocketConnection
 from coordq.engine.async_timeout import AnswerTimeout, helper_timeout
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.durability_wait import Confirmation
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
 from coordq.engine.reconnect import raise_unreachable
@@ -75,7 +76,7 @@ class AsyncEngine(AsyncAbstractEngine):
         """Calls `send` as soon as the pool has room for another call. A heartbeat never waits."""
         deadline = deadline or self.new_deadline()
         pool = self._pools.get()[shard]
-        is_durable = self.durability.will_wait(operation)
+        is_durable = self.durability.will_wait(operation, shard)
         if operation in HEARTBEATS and not is_durable:
             return await send(SharedConnection(self, shard, pool, "heartbeats"), deadline)
         free_calls = pool.free_durable_calls if is_durable else pool.free_calls
@@ -243,6 +244,14 @@ class AsyncEngine(AsyncAbstractEngine):
         if replaced:
             raise ConnectionError(REPLACED)
 
+    async def is_named_by_sentinels(
+        self, connection: AsyncServerConnection, deadline: Deadline
+    ) -> bool:
+        """Returns whether a majority of the Sentinels names the connection's server as master."""
+        assert self._sentinel_vote is not None
+        assert isinstance(connection, AsyncSocketConnection)
+        return await call_in_own_thread(self._sentinel_vote.names, connection.endpoint, deadline)
+
     async def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
         if self._closed:
@@ -251,6 +260,8 @@ class AsyncEngine(AsyncAbstractEngine):
         await self._pools.close()
         if self._locator is not None:
             await call_in_own_thread(self._locator.close)
+        if self._sentinel_vote is not None:
+            await call_in_own_thread(self._sentinel_vote.close)
 
 
 class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
@@ -291,15 +302,39 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
         if free_calls is not None:
             await self.take_turn(free_calls)
 
+    async def _take_durable_turn(self) -> None:
+        """Moves a call that has turned out to wait for replicas out of the way of other calls."""
+        if self._turn is self._pool.free_calls:
+            self.end_turn()
+            await self.take_turn(self._pool.free_durable_calls)
+
+    async def _wait_for_replicas(
+        self, confirmation: Confirmation, connection: PipelinedConnection
+    ) -> None:
+        """Waits on an exclusive connection if possible, since WAIT would block a shared one."""
+        await self._take_durable_turn()
+        own = await self._pool.borrow(self._open) if self._is_sharing else None
+        if own is None:
+            await super()._wait_for_replicas(confirmation, connection)
+            return
+        try:
+            await super()._wait_for_replicas(confirmation, own)
+        except BaseException:
+            await own.close()
+            raise
+        await self._pool.give_back(own)
+
     def _needs_own_connection(self, operation: str) -> bool:
         can_share = self._engine.can_share and not self._pool.is_closed
-        return not can_share or self._engine.durability.will_wait(operation)
+        return not can_share or self._engine.durability.will_wait(operation, self.shard)
 
     async def _open(self) -> PipelinedConnection:
         return await self._engine.connect(self.shard, self._deadline)
 
     async def _connect(self, operation: str, block_s: float, /) -> PipelinedConnection:
         if block_s or self._needs_own_connection(operation):
+            if self._engine.durability.will_wait(operation, self.shard):
+                await self._take_durable_turn()
             if own := await self._pool.borrow(self._open):
                 self._is_sharing = False
                 return own

@@ -1,4 +1,4 @@
-"""Reads the setting `durability` of a namespace, and turns it on and off."""
+"""Reads the setting `durability` of a namespace, and changes it."""
 
 # This module has a sync twin: run scripts/generate after a change.
 
@@ -12,7 +12,7 @@ from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.call import Call
-from coordq.engine.durability import SETTING_VALID_S, DurabilityStatus, may_wait, unsupported
+from coordq.engine.durability import ALONE_VALID_S, DurabilityStatus, Mode, may_wait, unsupported
 from coordq.errors import NotReplicated, RedisAccessDenied
 
 if TYPE_CHECKING:
@@ -26,30 +26,37 @@ _log = logging.getLogger("coordq")
 async def read_status(engine: AsyncAbstractEngine) -> DurabilityStatus:
     """Returns the durability setting and the replica count, without waiting for replicas."""
     if not engine.address.can_have_replicas:
-        return DurabilityStatus(is_on=False, replicas=0)
+        return DurabilityStatus(Mode.AUTO, replicas=0)
     shards: list[list[Any]] = await engine.run_many(
         Call("durability/get", shard, (), list) for shard in range(engine.shards)
     )
-    counts = [count for _, count in shards]
-    settings = {setting for setting, _ in shards}
-    return DurabilityStatus(
-        # Report "off" if any shard says so, because a process that reads that shard stops waiting
-        # for replicas. Shards can disagree after an interrupted change.
-        is_on=b"replicas" in settings and b"off" not in settings,
-        replicas=None if None in counts else min(counts),
-    )
+    # Shards can disagree after an interrupted change. Report the weakest stored mode, because a
+    # process that reads that shard follows it.
+    modes = {Mode.read(setting) for setting, *_ in shards if setting}
+    mode = min(modes, key=[Mode.OFF, Mode.AUTO, Mode.REPLICAS].index, default=Mode.AUTO)
+    can_wait = all(shard[1] for shard in shards)
+    counts = [shard[2:] for shard in shards]
+    if not all(counts):
+        return DurabilityStatus(mode, replicas=None, can_wait=can_wait)
+    replicas = min(in_sync for in_sync, _, _ in counts)
+    if mode is Mode.OFF or not can_wait:
+        return DurabilityStatus(mode, replicas, can_wait=can_wait)
+    near = min(in_sync - ignored for in_sync, ignored, _ in counts)
+    is_paused = any(missing for _, _, missing in counts)
+    awaited = near if mode is Mode.AUTO else replicas
+    return DurabilityStatus(mode, replicas, awaited, is_paused=is_paused)
 
 
 async def turn_on(engine: AsyncAbstractEngine) -> None:
-    """Turns the setting on. It applies to each call that any process begins after this returns.
+    """Sets the mode `replicas`, for each call that any process begins after this returns.
 
     Raises:
         UnsafeServer: If it cannot work on this server (`durability-unsupported`).
         NotReplicated: If a primary has no replica.
     """
     await _check_servers(engine)
-    await _store(engine, b"replicas")
-    await sleep(SETTING_VALID_S)
+    await _store(engine, Mode.REPLICAS)
+    await sleep(ALONE_VALID_S)
     for shard in range(engine.shards):
         # Wait until the replicas have the setting and all earlier writes. A dummy read does that,
         # since every read now waits for the replicas.
@@ -61,7 +68,13 @@ async def turn_off(engine: AsyncAbstractEngine) -> None:
 
     Calls that are waiting for replicas stop waiting.
     """
-    await _store(engine, b"off")
+    await _store(engine, Mode.OFF)
+
+
+async def use_default(engine: AsyncAbstractEngine) -> None:
+    """Sets the mode `auto`, until a process starts whose URL has `durability=replicas`."""
+    # Store the mode, since a process would restore `replicas` if the setting were missing.
+    await _store(engine, Mode.AUTO)
 
 
 async def apply_url(engine: AsyncAbstractEngine) -> None:
@@ -76,9 +89,9 @@ async def apply_url(engine: AsyncAbstractEngine) -> None:
             "failover can lose writes. Turn it on again with `coordq durability on`.",
             engine.namespace,
         )
-    elif engine.durability.stored is None:
-        # Ignore the error if this Redis user is read-only and cannot store the setting. This
-        # engine's own calls still wait for replicas.
+    elif engine.durability.stored != b"replicas":
+        # Ignore the error if this Redis user is read-only and cannot store the setting. If Redis
+        # has no setting, this engine's own calls still wait for replicas.
         with suppress(RedisAccessDenied):
             await turn_on(engine)
 
@@ -107,7 +120,8 @@ async def _check_servers(engine: AsyncAbstractEngine) -> None:
         await sleep(POLL_S)
 
 
-async def _store(engine: AsyncAbstractEngine, setting: bytes) -> None:
+async def _store(engine: AsyncAbstractEngine, mode: Mode) -> None:
+    setting = mode.encode()
     asked_at = monotonic()
     # Write shard 0 last, because new processes read the setting there. If this loop is interrupted,
     # the next process still finds no setting, and `apply_url` starts over.

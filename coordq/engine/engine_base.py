@@ -11,7 +11,9 @@ from coordq.base.clock import monotonic
 from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
-from coordq.engine.durability import Confirmation, Durability
+from coordq.engine.durability import Durability
+from coordq.engine.durability_sentinels import SentinelVote
+from coordq.engine.durability_wait import Confirmation
 from coordq.engine.redis_errors import TooManyClients
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.server_info import InfoCopies
@@ -39,7 +41,6 @@ class EngineBase:
         self.reply_timeout_s: float = REPLY_TIMEOUT_S
         """How long one attempt waits for its reply."""
         self.encoder = CommandEncoder(address.namespace)
-        self.durability = Durability(address, self.encoder)
         self.rights_checked: set[int] = set()
         """The shards on which the Redis user's permissions were verified.
 
@@ -47,6 +48,10 @@ class EngineBase:
         """
         self.info_copies = InfoCopies()
         self.loss_detector = LossDetector(address.kind, address.path)
+        # After giving up on the replicas, check for data loss again. The engine then remembers a
+        # mark that they lack, and notices if one of them is promoted.
+        self.durability = Durability(address, self.encoder, self.loss_detector.checked.discard)
+        self._sentinel_vote = SentinelVote(address) if address.kind == "sentinel" else None
         self.uses_default_url = False
         """Whether the default client fell back to the embedded server, because no URL is set."""
         self._name = name
@@ -80,7 +85,7 @@ class EngineBase:
         return Deadline(call_limit_s.get() or self.call_timeout_s)
 
     def new_confirmation(self, shard: int, deadline: Deadline) -> Confirmation:
-        """Begins the wait for the replicas; see `coordq.engine.durability`."""
+        """Begins the wait for the replicas; see `coordq.engine.durability_wait`."""
         # After `limit_only_retries`, calls have no deadline, so a wait for replicas could last
         # forever. Give that wait its own deadline. If it expires, the process retries the call
         # itself.

@@ -228,6 +228,12 @@ class Engine(AbstractEngine):
         ):
             raise redis.ConnectionError(REPLACED)
 
+    def is_named_by_sentinels(self, connection: ServerConnection, deadline: Deadline) -> bool:
+        """Returns whether a majority of the Sentinels names the connection's server as master."""
+        assert self._sentinel_vote is not None
+        assert isinstance(connection, RedisPyConnection)
+        return self._sentinel_vote.names(connection.endpoint, deadline)
+
     def locate(self, shard: int, deadline: Deadline = NO_DEADLINE) -> Endpoint:
         """Returns the endpoint of a shard's server. Not available for fake://."""
         assert self.locator is not None
@@ -269,6 +275,8 @@ class Engine(AbstractEngine):
             self.close_idle(shard)
         if self.locator is not None:
             self.locator.close()
+        if self._sentinel_vote is not None:
+            self._sentinel_vote.close()
 
 
 class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
@@ -315,7 +323,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
             raise self._engine.explain_missing(call.shard, error) from None
 
     def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
-        if block_s or self._engine.durability.may_overtake(operation):
+        if block_s or self._engine.durability.may_overtake(operation, self.shard):
             return super()._round_trip(packed, operation, block_s)
         with _wait_for_turn(self._engine.pool.get().callers[self.shard], self._deadline):
             return super()._round_trip(packed, operation, block_s)
@@ -327,7 +335,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
         """
         engine = self._engine
         packed = engine.encoder.pack(call)
-        if call.paged or engine.durability.applies_to(call.script):
+        if call.paged or engine.durability.applies_to(call.script, self.shard):
             return None
         try:
             self._check_shard()

@@ -14,7 +14,7 @@ import random
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -64,18 +64,13 @@ def until_tick(pause_s: float) -> float:
     return end * TICK_S + _OFFSET_S - clock.monotonic()
 
 
-class TickReply(NamedTuple):
-    """The reply to `run_checks`."""
+def run_checks(shard: int, checks: Sequence[Check]) -> Call[list[list[Any]]]:
+    """Returns one call that runs several periodic requests, in order.
 
-    durability: bytes | None
-    replies: list[list[Any]]
-    """For each request in the batch, `[raw reply]` if it succeeded or `[]` if it failed."""
-
-
-def run_checks(shard: int, checks: Sequence[Check]) -> Call[TickReply]:
-    """Returns one call that runs several periodic requests, in order."""
+    For each request, its result has `[raw reply]` if it succeeded or `[]` if it failed.
+    """
     args = tuple(word for check in checks for word in (len(check), *check))
-    return Call(SCRIPT, shard, args, lambda reply: TickReply(reply[0], reply[1:]))
+    return Call(SCRIPT, shard, args, list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +124,7 @@ class TickEngine(AsyncEngine):
         """
         name = str(words[0])
         # Send a request separately if it waits for replicas, since it would delay the whole batch.
-        if name not in self._check_names or self.durability.will_wait(name):
+        if name not in self._check_names or self.durability.will_wait(name, shard):
             return []
         if shard not in self._collecting:
             if self._collected_at.get(shard) == _last_tick():
@@ -142,10 +137,10 @@ class TickEngine(AsyncEngine):
         check = _WaitingCheck(words, asyncio.get_running_loop().create_future())
         self._collecting[shard].append(check)
         reply = await check.reply
-        # The batch's reply may have revealed that durability was just turned on. This request
-        # should then have waited for replicas, which batches never do. Return [] to make the caller
+        # The batch's reply may have revealed that calls must now wait for replicas. This request
+        # should then have waited too, which batches never do. Return [] to make the caller
         # send it again on its own.
-        return [] if self.durability.will_wait(name) else reply
+        return [] if self.durability.will_wait(name, shard) else reply
 
     async def _collect_and_send(self, shard: int) -> None:
         collected = self._collecting[shard]
@@ -167,10 +162,16 @@ class TickEngine(AsyncEngine):
 
     async def _send_checks(self, shard: int, checks: list[_WaitingCheck]) -> None:
         asked_at = clock.monotonic()
+        requests = [check.words for check in checks]
+        # Also find out whether calls must wait for replicas, which saves them a request.
+        prepare = self.durability.prepare_wait(shard)
+        if self.address.can_have_replicas:
+            requests.append((prepare.script, *prepare.args))
         with skip_replica_wait():
-            result = await super().run(run_checks(shard, [check.words for check in checks]))
-        self.durability.note_setting(result.durability, asked_at=asked_at)
-        for check, reply in zip(checks, result.replies, strict=True):
+            replies = await super().run(run_checks(shard, requests))
+        if self.address.can_have_replicas and (plan := replies.pop()):
+            self.durability.note_plan(shard, prepare.read(plan[0]), asked_at=asked_at)
+        for check, reply in zip(checks, replies, strict=True):
             if not check.reply.cancelled():
                 check.reply.set_result(reply)
 

@@ -26,7 +26,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.engine.codes import END_NOTICE
 from coordq.engine.deadline import Deadline
-from coordq.engine.durability import with_ids
+from coordq.engine.durability import skip_replica_wait, with_ids
 from coordq.engine.schema import read_time
 from coordq.errors import (
     Conflict,
@@ -204,7 +204,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             TaskNotFound: A task in `depends_on` does not exist.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
-            NotReplicated: With `durability=replicas`, too few replicas confirmed in time. Repeat
+            NotReplicated: If too few replicas of Redis confirmed in time. Repeat
                 the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
@@ -476,7 +476,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         task = None
         # Use a short deadline and ignore errors, so that a Redis outage neither hides the original
         # WaitTimeout nor delays it for long.
-        with suppress(CoordqError):
+        with suppress(CoordqError), skip_replica_wait():
             call = get_records(shard_of(task_id), [task_id], large=False)
             (task,) = await self._engine.run(call, Deadline(HELD_CHECK_S))
         if task is not None and task.held:

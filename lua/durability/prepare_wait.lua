@@ -1,24 +1,33 @@
 --[[
 durability/prepare_wait: prepares a Redis WAIT, and returns the replicas that it must wait for.
 
-With durability turned on, clients run this script after a call, and then WAIT until the call's data
-has been replicated.
+Clients run this script after a call, and then WAIT until the call's data has been replicated. While
+there is nothing to wait for, they run it only every two seconds, and it writes nothing.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  offset    "" the first time. To keep waiting for the same call, pass the returned `offset`.
+ARGV[1]  strict    1 to assume the mode "replicas" if Redis has lost the setting, else 0
+ARGV[2]  is_repeat  1 if the caller has run this script for the same call before, else 0
+ARGV[3]  can_wait  0 if the server has rejected the caller's WAIT, else 1
+ARGV[4]  near      the replicas that the caller has found to be near, separated by spaces
+ARGV[5]  far       the replicas that it has found to be far away
 
-Returns  {required, offset, replication_id, has_written}
-         required        the addresses of the replicas that must confirm the data
-         offset          the replication offset that the replicas must reach
+Returns  {mode, status, replication_id, required, offset, unrated, now_us}, which may end early
+         mode            "auto", "replicas" or "off"; see durability/set
+         status          "wait"       wait for the replicas in `required`
+                         "cut-off"    the same, but several replicas have vanished together
+                         "read-only"  this script could not write, which makes WAIT useless
+                         "alone"      do not wait
+                         "lost"       the shard has had replicas, but none is left to wait for
+                         "no-info"    the mode is "replicas", but the server hides INFO replication
          replication_id  the primary's replication ID
-         has_written     1 normally, or 0 if the caller may not write, which makes WAIT useless
-         Returns "off" instead if durability is turned off, or "unsupported" if the server does not
-         provide INFO replication.
+         required        the addresses of the replicas that must confirm the data
+         offset          the primary's replication offset before this script's write
+         unrated         the required replicas whose distance the caller should measure
 
 WAIT only waits until its connection's last write is replicated. A call may have written nothing,
-because it only read, or was a retry whose work was already done. So this script always writes, and
-the following WAIT then covers all the data that the call saw.
+because it only read, or was a retry whose work was already done. So this script writes, and the
+following WAIT then covers all the data that the call saw.
 
 All replicas that keep up must confirm. A majority would not do: in a planned failover, the replicas
 that are not promoted keep confirming the old primary's writes. A replica that drops out may have
@@ -26,51 +35,68 @@ just been promoted, so it is required for another GRACE_MS. By then the others f
 primary. Replicas are tracked by address, so that one that joins meanwhile cannot take its place.
 
 Fields of HASH meta:
-  durability       replicas | off. If Redis has lost it, this script stores it again
+  durability       the mode. If Redis has lost the mode "replicas", this script stores it again
   replication_id   the ID of the server to which the fields below refer
   required         "<address>@<time>" for each replica that must confirm, separated by spaces. The
                    time in ms says since when the replica is missing, and is 0 if it keeps up
-  stalled_at       when a replica was last missing; see tasks/reclaim_expired
+  ratings          see durability/lib/ratings
+  protected        1 while calls wait for all connected replicas; see engine/check_data_loss
+  was_protected    the last value of `protected` that this server got from the previous primary
+  stalled_at       when a missing replica last held up calls; see durability/lib/last_stall
   sampled_at       when the fields below were stored, which happens once a second
   sampled_offset   the primary's offset at sampled_at
   expected_offset  the previous sampled_offset; a replica that has reached it keeps up
   departures       how often a replica had disconnected up to sampled_at
 ]]
---- @include lib/clock
+--- @include lib/optional_commands
 --- @include durability/lib/replicas
-local GRACE_MS = 5000
-local SAMPLE_MS = 1000
-local UNWATCHED_MS = 3000
 local META_KEY = KEYS[1] .. 'meta'
 
-local stored = redis.call(
-  'HMGET',
-  META_KEY,
-  'durability',
-  'replication_id',
-  'required',
-  'sampled_at',
-  'expected_offset'
-)
-local setting = stored[1]
-if setting == 'off' then return 'off' end
+local setting, stored_id, stored_required, protected =
+  unpack(redis.call('HMGET', META_KEY, 'durability', 'replication_id', 'required', 'protected'))
+if setting == 'off' then return { 'off', 'alone' } end
+local is_strict = setting == 'replicas' or (not setting and ARG.strict == '1')
+local mode = is_strict and 'replicas' or 'auto'
 local info = replication_info()
-if not info then return 'unsupported' end
-if info_value(info, 'role:') ~= 'master' then
-  return redis.error_reply('READONLY this server is a replica now.')
+if is_strict and not info then return { mode, 'no-info' } end
+
+if not is_strict then
+  local has_replicas = info and string.find(info, 'state=online', 1, true)
+  local has_work = has_replicas or (stored_required or '') ~= '' or ARG.is_repeat == '1'
+  if not has_work and not stored_id then return { mode, 'alone' } end
+  if not is_allowed('PERSIST', META_KEY) then return { mode, 'alone' } end
+  if not (info and ARG.can_wait == '1' and is_allowed('WAIT', 0, 0)) then
+    if protected then try('HDEL', META_KEY, 'protected') end
+    return { mode, 'alone' }
+  end
+  if not has_work then return { mode, 'lost', info_value(info, 'master_replid:') } end
 end
+
 local replication_id = info_value(info, 'master_replid:')
-local current_offset = info_value(info, 'master_repl_offset:')
-local is_same_server = stored[2] == replication_id
-
--- Parses a number that this script stored about the replicas. Returns 0 if the primary has changed
--- since then, because the number describes the old primary's replicas.
-local function own_number(text)
-  return is_same_server and tonumber(text) or 0
+if info_value(info, 'role:') ~= 'master' then
+  if is_strict then return redis.error_reply('READONLY this server is a replica now.') end
+  return { mode, 'read-only', replication_id }
 end
 
-local since_sample_ms = math.abs(now - own_number(stored[4])) -- the clock may have been set back
-local keeping_up = replicas_at(info, own_number(stored[5]))
+--- @include lib/clock
+--- @include durability/lib/ratings
+local GRACE_MS = 5000
+-- If several replicas vanish together, the primary is probably cut off and about to be replaced.
+local CUT_OFF_GRACE_MS = 60000
+local LAGGING_MS = 60000
+local FAR_MS = 600000
+local SAMPLE_MS = 1000
+local UNWATCHED_MS = 3000
+
+local current_offset = info_value(info, 'master_repl_offset:')
+local is_same_server = stored_id == replication_id
+-- Ignore what was stored on another primary, because it describes that primary's replicas.
+local stored = is_same_server
+    and redis.call('HMGET', META_KEY, 'sampled_at', 'expected_offset', 'ratings')
+  or {}
+local since_sample_ms = math.abs(now - (tonumber(stored[1]) or 0)) -- the clock may have gone back
+local ratings = {}
+local keeping_up = {}
 local required = {}
 local required_entries = {}
 local changes = {}
@@ -95,50 +121,92 @@ local function count_departures()
 end
 
 local function take_sample()
-  local last = redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
+  local last = is_same_server and redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
+    or {}
   local departures = count_departures()
   -- Check for departures only after a time without calls. If every departure caused a pause, a
   -- replica whose full sync keeps failing would stop all work.
-  if since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2]) then
+  local was_waiting = is_strict or (is_same_server and protected == '1')
+  if was_waiting and since_sample_ms >= UNWATCHED_MS and departures > (tonumber(last[2]) or 0) then
     -- A replica disconnected while this script was not being called, and may have been promoted to
     -- primary. Its address is not known, so no call is confirmed for GRACE_MS.
     add_required('unknown', now)
   end
-  change('durability', 'replicas')
+  if is_strict then change('durability', 'replicas') end
   change('replication_id', replication_id)
   change('sampled_at', now)
   change('sampled_offset', current_offset)
-  change('expected_offset', own_number(last[1]))
+  change('expected_offset', last[1] or 0)
   change('departures', departures)
 end
 
+-- Loads the ratings, and adds those of the caller. A near replica stays near, so that a busy
+-- primary does not end the waiting.
+local function load_ratings()
+  ratings = read_ratings(stored[3] or '', info)
+  for address in string.gmatch(ARG.near, '%S+') do
+    ratings[address] = ratings[address] or 0
+  end
+  for address in string.gmatch(ARG.far, '%S+') do
+    ratings[address] = ratings[address] or now + FAR_MS
+  end
+end
+
+local function store_ratings()
+  local entries = {}
+  for address, rating in pairs(ratings) do
+    entries[#entries + 1] = string.format('%s@%.0f', address, rating)
+  end
+  change('ratings', table.concat(entries, ' '))
+end
+
 -- Requires the replicas that keep up now. Also requires those in `stored_entries`, which were
--- required before, unless they have been missing for too long.
-local function require_known_replicas(stored_entries)
+-- required before, unless they have been missing for `grace_ms`.
+local function require_known_replicas(stored_entries, grace_ms)
   local unmatched = {}
   for _, address in ipairs(keeping_up) do
     add_required(address, 0)
     unmatched[address] = (unmatched[address] or 0) + 1
   end
   for address, missing_since in string.gmatch(stored_entries, '(%S*)@(%d+)') do
+    local since_ms = missing_since == '0' and now or tonumber(missing_since)
     if (unmatched[address] or 0) > 0 then
       unmatched[address] = unmatched[address] - 1
-    elseif missing_since == '0' then
-      add_required(address, now)
-    elseif math.abs(now - tonumber(missing_since)) < GRACE_MS then
-      add_required(address, tonumber(missing_since))
+    elseif math.abs(now - since_ms) < grace_ms then
+      if not is_ignored(ratings, address) then add_required(address, since_ms) end
+    elseif not is_strict and string.find(info, address .. 'state=online', 1, true) then
+      -- It is connected but behind. Without a rating, each time it fell behind would cause a pause.
+      ratings[address] = now + LAGGING_MS
     end
   end
 end
 
-require_known_replicas(is_same_server and stored[3] or '')
+if not is_strict then load_ratings() end
+local unrated = {}
+for _, address in ipairs(replicas_at(info, tonumber(stored[2]) or 0)) do
+  if not is_ignored(ratings, address) then keeping_up[#keeping_up + 1] = address end
+  if not (is_strict or ratings[address]) then unrated[#unrated + 1] = address end
+end
+local entries_before = is_same_server and stored_required or ''
+local _, count_before = string.gsub(entries_before, ',@', '') -- This leaves out "unknown".
+local is_cut_off = not is_strict and #keeping_up == 0 and count_before > 1
+require_known_replicas(entries_before, is_cut_off and CUT_OFF_GRACE_MS or GRACE_MS)
 if since_sample_ms >= SAMPLE_MS then take_sample() end
-if #keeping_up < math.max(#required, 1) then change('stalled_at', now) end
+
+-- Without any replica, a call is held up only in the mode "replicas", or by the Sentinels.
+local fewest = (is_strict or ARG.is_repeat == '1') and 1 or 0
+if #keeping_up < math.max(#required, fewest) then change('stalled_at', now) end
+if not is_same_server then change('was_protected', protected or 0) end
+change('protected', #required >= math.max(#replicas_at(info, 0), 1) and 1 or 0)
 change('required', table.concat(required_entries, ' '))
+store_ratings()
 
+local status = is_cut_off and 'cut-off' or 'wait'
+if #required == 0 and not is_strict then status = 'lost' end
 -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
-local has_written = pcall(redis.call, 'PERSIST', META_KEY)
-if has_written then redis.call('HSET', META_KEY, unpack(changes)) end
-
-local offset = ARG.offset ~= '' and ARG.offset or current_offset
-return { required, offset, replication_id, has_written and 1 or 0 }
+if try('PERSIST', META_KEY) then
+  redis.call('HSET', META_KEY, unpack(changes))
+else
+  status = 'read-only'
+end
+return { mode, status, replication_id, required, tonumber(current_offset), unrated, now_us }

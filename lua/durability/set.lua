@@ -3,7 +3,8 @@ durability/set: sets whether calls to a shard wait until their writes are replic
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  setting   "replicas" to wait, or "off" not to
+ARGV[1]  setting   the mode: "replicas" to wait and fail without a replica, "off" not to wait, or
+                   "auto" to wait while there are near replicas. Without a setting, it is "auto"
 
 Returns  always 1
 ]]

@@ -11,7 +11,7 @@ ARGV[2]  marking   1 to add a mark, unless there is a recent one
                    0 to write only if there is a loss to report
                    "last" in the final call of a worker or supervisor that is stopping
 ARGV[3]  kind      the kind of server: "plain", "cluster", "embedded", ...
-ARGV[4]  durable   1 if calls wait for the replicas, else 0
+ARGV[4]  durable   1 to assume the durability mode "replicas" if Redis has lost the setting, else 0
 ARGV[5]  logger    the name of the calling worker or supervisor, which logs the reports that are
                    assigned to it; "" for other callers
 ARGV[6]  repaired_ms  when the embedded server last started from a damaged file, or 0 if it never
@@ -20,11 +20,11 @@ ARGV[7]  ahead_ms  how much further Redis's clock has advanced than the caller's
                    0
 
 Returns  {first, last, added, missing, durable, now_ms, step, {report, ...}}
-         first     the oldest mark if durability is on, otherwise 0
+         first     the oldest mark if `durable` is 1, otherwise 0
          last      the newest mark; 0 if there is none
          added     1 if this call has added a mark
          missing   1 if the mark `known` was lost
-         durable   1 if the namespace has durability=replicas
+         durable   1 if calls wait for all replicas
          step      {from_ms, step_ms, status} if Redis's clock has jumped and the caller is a
                    `logger`, otherwise false. After a jump, call engine/move_timers. status
                    is "new" if this call found the jump, "pending" if an earlier call did, or
@@ -38,7 +38,8 @@ bound the period. A counter would not work, because a new process could raise it
 value.
 
 Marks cannot reveal the loss of writes made after the last mark. So a change of the server is
-reported too, as a possible loss, unless it looks like a clean restart: see judge_restart.
+reported too, as a possible loss, unless it looks like a clean restart (see judge_restart), or is a
+failover while calls waited for the replicas (see find_protection).
 
   ZSET marks        the first mark and the newest ones, each with itself as its score
   HASH marks:server the server that has written the last mark, see read_server. `watcher` is the
@@ -50,6 +51,7 @@ reported too, as a possible loss, unless it looks like a clean restart: see judg
 A Redis user without write permission gets the same reports, but they are not stored.
 ]]
 --- @include lib/clock
+--- @include lib/optional_commands
 --- @include engine/lib/clock_steps
 local MARK_EVERY_MS = 950 -- Slightly under a second, to allow for jitter between calls.
 local MARKS_MAX = 600
@@ -66,23 +68,18 @@ local EVICTION_PAUSE_MS = 600000 -- Evictions that are closer together than this
 local marks_key = KEYS[1] .. 'marks'
 local server_key = KEYS[1] .. 'marks:server'
 local reports_key = KEYS[1] .. 'data-losses'
+local setting, protected_id, protected, was_protected = unpack(
+  redis.call(
+    'HMGET',
+    KEYS[1] .. 'meta',
+    'durability',
+    'replication_id',
+    'protected',
+    'was_protected'
+  )
+)
 -- Prefer the stored setting, since an idle client may not know that it has changed.
-local setting = redis.call('HGET', KEYS[1] .. 'meta', 'durability')
-local is_durable = setting == 'replicas' or (not setting and ARG.durable == '1')
-
-local function is_allowed(...)
-  if not redis.acl_check_cmd then return true end
-  local is_known, has_right = pcall(redis.acl_check_cmd, ...)
-  return is_known and has_right
-end
-
--- Returns the reply to a command, or nil if it fails or is denied. Leaves nothing in the ACL LOG.
-local function try(...)
-  if not is_allowed(...) then return nil end
-  local reply = redis.pcall(...)
-  if type(reply) == 'table' and reply.err then return nil end
-  return reply
-end
+local is_strict = setting == 'replicas' or (not setting and ARG.durable == '1')
 
 local function digit(is_true)
   return is_true and 1 or 0
@@ -179,9 +176,18 @@ local function find_change(server, last)
   return find_other_server(server, last)
 end
 
-local function may_lose_writes(change)
+-- Returns whether calls wait for all replicas on this server, and whether they did on the previous
+-- primary. If a primary gave up waiting for this server, the server has not heard of that. But it
+-- then lacks the mark that each process remembers when it gives up.
+local function find_protection(server)
+  if is_strict or setting == 'off' then return is_strict, is_strict end
+  if server and server.replid == protected_id then return protected == '1', was_protected == '1' end
+  return false, protected == '1'
+end
+
+local function may_lose_writes(change, was_durable)
   if not change or change == 'move' then return false end
-  return change == 'restart' or change == 'repair' or not is_durable
+  return change == 'restart' or change == 'repair' or not was_durable
 end
 
 local function last_event_id()
@@ -338,9 +344,9 @@ local function add_mark(server, last)
 end
 
 -- Returns the report of lost writes or of a restart that this call has found, or nil.
-local function find_loss(server, change, last)
+local function find_loss(server, change, last, was_durable)
   local loss = find_missing_mark(last)
-  if not loss and may_lose_writes(change) then
+  if not loss and may_lose_writes(change, was_durable) then
     local kind = change == 'restart' and judge_restart(server, last) or LOSS.POSSIBLE
     loss = { since_ms = last, until_ms = math.max(now, last + 1), kind = kind }
     if kind == LOSS.UNCONFIRMED_RESTART then loss.logger = stored.watcher end
@@ -398,7 +404,8 @@ local may_write = try('PERSIST', marks_key) ~= nil
 local last = mark_at(-1)
 local server = read_server()
 local change = find_change(server, last)
-local loss = find_loss(server, change, last)
+local is_durable, was_durable = find_protection(server)
+local loss = find_loss(server, change, last, was_durable)
 local missing = digit(loss and loss.kind == LOSS.CERTAIN)
 local found = { loss }
 found[#found + 1] = find_eviction(server, last)

@@ -7,16 +7,16 @@ ARGV[1...] checks  any number of checks. Each consists of a count, followed by t
                    name of a read-only Redis command or an embedded script, and its arguments. An
                    example is 2, "GET", <key>.
 
-Returns  {durability, result, ...}
-         durability  the namespace's durability setting (see durability/get), or false if unset
-         result      {reply} for each check that succeeded, or {} for one that failed. Run a failed
-                     check on its own to see its error.
+Returns  {result, ...}
+         result  {reply} for each check that succeeded, or {} for one that failed. Run a failed
+                 check on its own to see its error.
 
 Do not embed a script that changes tasks, since it may need a call's whole work budget. Do not embed
 a script that takes a nonce or the number of shards either.
 ]]
 local scripts = {
   --- @embed agents/expire
+  --- @embed durability/prepare_wait
   --- @embed engine/check_data_loss
   --- @embed schedules/declare
   --- @embed schedules/get
@@ -31,7 +31,7 @@ local function run_check(name, ...)
   return redis.call(name, ...)
 end
 
-local replies = { redis.call('HGET', KEYS[1] .. 'meta', 'durability') }
+local replies = {}
 local position = ARG_INDEX.checks
 while position <= #ARGV do
   local last = position + tonumber(ARGV[position])

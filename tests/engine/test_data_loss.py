@@ -18,6 +18,7 @@ from coordq.base.clock import now_ms, redis_now_ms
 from coordq.base.ids import new_id
 from coordq.engine import keys, scripts
 from coordq.engine.data_loss import RECENT_MS, LossDetector
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import FlowNotFound, TaskFailed, TaskNotFound
 from coordq.fleet.topology._sync.current import TopologyCache
 from coordq.interfaces.checks.durability_checks import check_data_losses
@@ -188,7 +189,7 @@ def test_a_failover_that_loses_only_unconfirmed_marks(
 ) -> None:
     """With `durability=replicas` that is no loss."""
     detector = LossDetector("sentinel")
-    with Pair(server_binary) as pair, coordq.connect(pair.master.url) as old:
+    with skip_replica_wait(), Pair(server_binary) as pair, coordq.connect(pair.master.url) as old:
         old.engine.run(detector.check(0, durable=durable))
         wait_until(lambda: pair.replica.ask("EXISTS", f"{ROOT}marks"))
         cut(pair.master)

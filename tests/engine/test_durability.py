@@ -16,10 +16,12 @@ import pytest
 import redis
 
 from coordq import Client, Flow, connect, connect_async
-from coordq.engine import async_pool, durability, keys, scripts
+from coordq.engine import async_pool, durability, durability_wait, keys, scripts
 from coordq.engine._sync.durability_setting import read_status, turn_off
 from coordq.engine.call import Call
 from coordq.engine.deadline import NO_DEADLINE
+from coordq.engine.durability import Mode
+from coordq.engine.durability_wait import Confirmation
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_info
 from coordq.engine.wire import CommandEncoder
@@ -288,15 +290,7 @@ def test_a_setting_that_one_shard_has_off_is_shown_as_off(trio: Trio, namespace:
         for shard, setting in enumerate(["off", "replicas"]):
             client.engine.run(Call("durability/set", shard, (setting,), int))
 
-        assert not read_status(client.engine).is_on
-
-
-def test_it_is_off_by_default(trio: Trio, namespace: str) -> None:
-    """Having replicas is not enough to pay for it."""
-    waits_before = count_calls(trio.master, "wait")
-    with connect(trio.master.url, namespace=namespace) as client:
-        client.tasks.enqueue("job").describe()
-    assert count_calls(trio.master, "wait") == waits_before
+        assert read_status(client.engine).mode is Mode.OFF
 
 
 def test_a_full_redis_still_confirms(trio: Trio, client: Client) -> None:
@@ -375,7 +369,7 @@ def test_an_operator_can_look_and_turn_it_off_without_replicas(
             assert "no replica keeps up" in result.stderr
         assert not waiting.done()
 
-        assert shell.json("durability", "off") == {"durability": "off", "replicas": 0}
+        assert shell.json("durability", "off") == {"durability": "off", "replicas": 0, "awaited": 0}
         waiting.result()
 
     with connect(url, namespace=namespace) as restarted:
@@ -473,7 +467,7 @@ def test_it_is_not_turned_on_without_a_replica(shell: Shell) -> None:
 
     assert result.exit_code == 4
     assert "has no replica" in " ".join(result.stderr.split())
-    assert shell.json("durability")["durability"] == "off"
+    assert shell.json("durability")["durability"] == "auto"
 
 
 @pytest.mark.long
@@ -544,11 +538,11 @@ def test_an_unconfirmed_call_names_its_first_id_and_counts_the_others() -> None:
     assert "The call's id is a and 2 more." in str(error)
 
 
-def new_confirmation() -> durability.Confirmation:
+def new_confirmation() -> Confirmation:
     """The wait of a call, to which a test gives the replies of Redis."""
     address = parse("redis://h?durability=replicas")
-    state = durability.Durability(address, CommandEncoder(address.namespace))
-    return durability.Confirmation(state, 0, NO_DEADLINE)
+    state = durability.Durability(address, CommandEncoder(address.namespace), lambda _: None)
+    return Confirmation(state, 0, NO_DEADLINE)
 
 
 def round_of(
@@ -559,7 +553,13 @@ def round_of(
     for number, name in enumerate("abc"):
         offset = 100 if name in confirmed else 99
         lines.append(f"slave{number}:{name},state=online,offset={offset},lag=0")
-    prepared = [[b"a,", b"b,"], b"100", replid.encode(), int(may_write)]
+    prepared = [
+        b"replicas",
+        b"wait" if may_write else b"read-only",
+        replid.encode(),
+        [b"a,", b"b,"],
+        100,
+    ]
     return [prepared, wait, "\r\n".join(lines).encode()]
 
 
@@ -587,13 +587,13 @@ def test_a_server_that_has_changed_during_a_wait_confirms_nothing(replies: list[
 
 def test_a_reader_does_not_rely_on_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a write it returns at once. Nor can a reader record that a replica is gone."""
-    monkeypatch.setattr(durability, "READER_GRACE_S", 3600.0)
+    monkeypatch.setattr(durability_wait, "READER_GRACE_S", 3600.0)
     reader, writer = new_confirmation(), new_confirmation()
 
     assert not reader.is_complete(round_of(confirmed="a", may_write=False))
-    assert (len(reader.next_round()), reader.pause_s) == (2, durability.READER_PAUSE_S)
+    assert (len(reader.next_round()), reader.pause_s) == (2, durability_wait.READER_PAUSE_S)
 
-    monkeypatch.setattr(durability, "READER_GRACE_S", -1.0)
+    monkeypatch.setattr(durability_wait, "READER_GRACE_S", -1.0)
     assert reader.is_complete(round_of(confirmed="a", may_write=False))
     assert not writer.is_complete(round_of(confirmed="a"))
 
@@ -601,7 +601,7 @@ def test_a_reader_does_not_rely_on_wait(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(
     ("replies", "reason"),
     [
-        ([b"off", 0], "durability was turned off"),
+        ([[b"off", b"alone"], 0], "durability was turned off"),
         (round_of(confirmed="ab"), "confirm them again"),
     ],
 )
@@ -612,7 +612,7 @@ def test_a_long_stall_is_logged_once_and_so_is_its_end(
     reason: str,
 ) -> None:
     """The warning must not stay the last line of the log."""
-    monkeypatch.setattr(durability, "LOG_AFTER_S", -1.0)
+    monkeypatch.setattr(durability_wait, "LOG_AFTER_S", -1.0)
     caplog.set_level(logging.INFO, "coordq")
     confirmation = new_confirmation()
     for _ in range(4):
@@ -636,7 +636,7 @@ def test_a_url_does_not_undo_that_an_operator_has_turned_it_off(
 
     with connect(f"{url}&durability=replicas") as client:
         client.tasks.enqueue("job")
-        assert client.engine.run(Call("durability/prepare_wait", 0, ("",), bytes)) == b"off"
+        assert client.engine.run(client.engine.durability.prepare_wait(0)).mode is Mode.OFF
     assert "but it was turned off" in caplog.text
 
 
@@ -655,14 +655,14 @@ def test_a_missing_replica_is_required_until_its_grace_is_over(
     url: str, missing_for_ms: int | None, required: list[bytes]
 ) -> None:
     """It may just have been promoted. After that, work has to go on without it."""
-    prepare = Call("durability/prepare_wait", 0, ("",), list)
+    prepare = Call("durability/prepare_wait", 0, (1, 0, 1, "", ""), durability.WaitPlan.read)
     with durability.skip_replica_wait(), connect(url) as client:
         shard = ShardClient(client.engine)
         shard.run(prepare)
         since = shard.now_ms() - missing_for_ms if missing_for_ms else 0
         shard.execute("HSET", shard.key("meta"), "required", f"gone@{since}")
 
-        assert shard.run(prepare)[0] == required
+        assert shard.run(prepare).required == required
 
 
 def test_an_error_of_the_script_ends_the_wait() -> None:
@@ -677,4 +677,4 @@ def test_a_setting_that_all_shards_have_on_is_shown_as_on(url: str) -> None:
     with durability.skip_replica_wait(), connect(url) as client:
         client.engine.run(Call("durability/set", 0, ("replicas",), int))
 
-        assert read_status(client.engine).is_on
+        assert read_status(client.engine).mode is Mode.REPLICAS

@@ -86,7 +86,7 @@ async def test_a_tick_learns_of_durability(redis_url: str, namespace: str) -> No
 
         await asyncio.gather(engine.execute(0, "TIME"), engine.execute(0, "TIME"))
 
-        assert engine.durability.is_on
+        assert engine.durability.is_strict
 
 
 async def test_an_outage_reaches_all_checks() -> None:

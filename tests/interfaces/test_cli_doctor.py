@@ -14,7 +14,7 @@ import coordq
 from coordq import Client
 from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
 from coordq.engine import keys
-from coordq.engine.durability import DurabilityStatus, skip_replica_wait
+from coordq.engine.durability import DurabilityStatus, Mode, skip_replica_wait
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_info
 from coordq.errors import QueueFull
@@ -242,17 +242,23 @@ def test_the_settings_of_redis_are_graded(
 @pytest.mark.parametrize(
     ("status", "grade", "words"),
     [
-        (DurabilityStatus(is_on=False, replicas=None), "info", "give each primary two replicas"),
-        (DurabilityStatus(is_on=False, replicas=1), "info", "give each primary two replicas"),
-        (DurabilityStatus(is_on=False, replicas=2), "info", "To prevent that, run"),
-        (DurabilityStatus(is_on=True, replicas=None), "bad", "does not list its replicas"),
-        (DurabilityStatus(is_on=True, replicas=0), "bad", "no replica keeps up"),
-        (DurabilityStatus(is_on=True, replicas=1), "warn", "only one replica"),
-        (DurabilityStatus(is_on=True, replicas=2), "ok", "2 replicas have confirmed"),
+        (DurabilityStatus(Mode.AUTO, replicas=None), "info", "does not list its replicas"),
+        (DurabilityStatus(Mode.AUTO, replicas=0), "info", "no replica that keeps up"),
+        (DurabilityStatus(Mode.AUTO, replicas=0, is_paused=True), "warn", "lost its replicas"),
+        (DurabilityStatus(Mode.AUTO, replicas=1, can_wait=False), "warn", "does not allow WAIT"),
+        (DurabilityStatus(Mode.AUTO, replicas=1), "warn", "too far away"),
+        (DurabilityStatus(Mode.AUTO, replicas=1, awaited=1), "ok", "1 replica has confirmed"),
+        (DurabilityStatus(Mode.AUTO, replicas=3, awaited=2), "ok", "do not wait for replicas that"),
+        (DurabilityStatus(Mode.OFF, replicas=2), "info", "coordq durability auto"),
+        (DurabilityStatus(Mode.REPLICAS, replicas=None), "bad", "does not list its replicas"),
+        (DurabilityStatus(Mode.REPLICAS, replicas=0), "bad", "no replica keeps up"),
+        (DurabilityStatus(Mode.REPLICAS, replicas=1), "warn", "only one replica"),
+        (DurabilityStatus(Mode.REPLICAS, replicas=2), "ok", "2 replicas have confirmed"),
     ],
 )
-def test_durability_needs_two_replicas(status: DurabilityStatus, grade: str, words: str) -> None:
-    """With only one, the loss of that replica leaves nothing to confirm writes."""
+def test_durability_says_what_is_unprotected(
+    status: DurabilityStatus, grade: str, words: str
+) -> None:
     found, message = durability_checks.describe_durability(status)
     assert found == grade
     assert words in message
@@ -338,7 +344,7 @@ def test_a_url_that_asks_for_durability_in_vain_is_a_warning(url: str, client: C
         (found,) = durability_checks.check_durability(Inspection(asking))
 
     assert found.grade == "warn"
-    assert found.message.startswith("the URL requests durability, but it is off")
+    assert found.message.startswith("the URL requests durability, but it is auto")
 
 
 @pytest.mark.integration

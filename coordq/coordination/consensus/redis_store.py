@@ -47,6 +47,7 @@ class RedisStore:
     def __init__(self, address: RedisURL) -> None:
         self._address = address
         self._engine = AsyncEngine(address, redis_timeout_s=None, name="coordq:consensus")
+        self._engine.durability.ignore()  # This store rejects a server that has replicas.
         self._is_greeted = False
         self._greeting = asyncio.Lock()
 

@@ -32,6 +32,7 @@ from coordq.coordination.verdicts.streams import (
     read_or_pause,
 )
 from coordq.engine import keys
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, NoAgreement, UnrecognizedData
 from coordq.work.handlers.context import Context
 
@@ -243,7 +244,7 @@ class VerdictCollector:
 
     async def close(self) -> None:
         """Spends up to two seconds recording finished decisions, and then stops."""
-        with suppress(CoordqError, TimeoutError):
+        with suppress(CoordqError, TimeoutError), skip_replica_wait():
             async with asyncio.timeout(2):
                 await self._record_ended(may_wait=0)
                 await self._streams.trim()

@@ -1,5 +1,5 @@
 # Generated from ../durability_setting.py by scripts/generate: do not edit.
-"""Reads the setting `durability` of a namespace, and turns it on and off."""
+"""Reads the setting `durability` of a namespace, and changes it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call
-from coordq.engine.durability import SETTING_VALID_S, DurabilityStatus, may_wait, unsupported
+from coordq.engine.durability import ALONE_VALID_S, DurabilityStatus, Mode, may_wait, unsupported
 from coordq.engine.sync_concurrency import sleep
 from coordq.errors import NotReplicated, RedisAccessDenied
 
@@ -25,30 +25,37 @@ _log = logging.getLogger("coordq")
 def read_status(engine: AbstractEngine) -> DurabilityStatus:
     """Returns the durability setting and the replica count, without waiting for replicas."""
     if not engine.address.can_have_replicas:
-        return DurabilityStatus(is_on=False, replicas=0)
+        return DurabilityStatus(Mode.AUTO, replicas=0)
     shards: list[list[Any]] = engine.run_many(
         Call("durability/get", shard, (), list) for shard in range(engine.shards)
     )
-    counts = [count for _, count in shards]
-    settings = {setting for setting, _ in shards}
-    return DurabilityStatus(
-        # Report "off" if any shard says so, because a process that reads that shard stops waiting
-        # for replicas. Shards can disagree after an interrupted change.
-        is_on=b"replicas" in settings and b"off" not in settings,
-        replicas=None if None in counts else min(counts),
-    )
+    # Shards can disagree after an interrupted change. Report the weakest stored mode, because a
+    # process that reads that shard follows it.
+    modes = {Mode.read(setting) for setting, *_ in shards if setting}
+    mode = min(modes, key=[Mode.OFF, Mode.AUTO, Mode.REPLICAS].index, default=Mode.AUTO)
+    can_wait = all(shard[1] for shard in shards)
+    counts = [shard[2:] for shard in shards]
+    if not all(counts):
+        return DurabilityStatus(mode, replicas=None, can_wait=can_wait)
+    replicas = min(in_sync for in_sync, _, _ in counts)
+    if mode is Mode.OFF or not can_wait:
+        return DurabilityStatus(mode, replicas, can_wait=can_wait)
+    near = min(in_sync - ignored for in_sync, ignored, _ in counts)
+    is_paused = any(missing for _, _, missing in counts)
+    awaited = near if mode is Mode.AUTO else replicas
+    return DurabilityStatus(mode, replicas, awaited, is_paused=is_paused)
 
 
 def turn_on(engine: AbstractEngine) -> None:
-    """Turns the setting on. It applies to each call that any process begins after this returns.
+    """Sets the mode `replicas`, for each call that any process begins after this returns.
 
     Raises:
         UnsafeServer: If it cannot work on this server (`durability-unsupported`).
         NotReplicated: If a primary has no replica.
     """
     _check_servers(engine)
-    _store(engine, b"replicas")
-    sleep(SETTING_VALID_S)
+    _store(engine, Mode.REPLICAS)
+    sleep(ALONE_VALID_S)
     for shard in range(engine.shards):
         # Wait until the replicas have the setting and all earlier writes. A dummy read does that,
         # since every read now waits for the replicas.
@@ -60,7 +67,13 @@ def turn_off(engine: AbstractEngine) -> None:
 
     Calls that are waiting for replicas stop waiting.
     """
-    _store(engine, b"off")
+    _store(engine, Mode.OFF)
+
+
+def use_default(engine: AbstractEngine) -> None:
+    """Sets the mode `auto`, until a process starts whose URL has `durability=replicas`."""
+    # Store the mode, since a process would restore `replicas` if the setting were missing.
+    _store(engine, Mode.AUTO)
 
 
 def apply_url(engine: AbstractEngine) -> None:
@@ -75,9 +88,9 @@ def apply_url(engine: AbstractEngine) -> None:
             "failover can lose writes. Turn it on again with `coordq durability on`.",
             engine.namespace,
         )
-    elif engine.durability.stored is None:
-        # Ignore the error if this Redis user is read-only and cannot store the setting. This
-        # engine's own calls still wait for replicas.
+    elif engine.durability.stored != b"replicas":
+        # Ignore the error if this Redis user is read-only and cannot store the setting. If Redis
+        # has no setting, this engine's own calls still wait for replicas.
         with suppress(RedisAccessDenied):
             turn_on(engine)
 
@@ -106,7 +119,8 @@ def _check_servers(engine: AbstractEngine) -> None:
         sleep(POLL_S)
 
 
-def _store(engine: AbstractEngine, setting: bytes) -> None:
+def _store(engine: AbstractEngine, mode: Mode) -> None:
+    setting = mode.encode()
     asked_at = monotonic()
     # Write shard 0 last, because new processes read the setting there. If this loop is interrupted,
     # the next process still finds no setting, and `apply_url` starts over.

@@ -17,7 +17,8 @@ from coordq.base import clock, handler_state
 from coordq.engine import acl, schema, scripts, server_info
 from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
+from coordq.engine.durability import skip_replica_wait
+from coordq.engine.durability_wait import ROUND_S, Confirmation
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.reconnect import (
     check_may_repeat,
@@ -104,6 +105,10 @@ class AbstractEngine(EngineBase, ABC):
         """Raises one of the `CONNECTION_ERRORS` if the connection's server is no longer master."""
 
     @abstractmethod
+    def is_named_by_sentinels(self, connection: ServerConnection, deadline: Deadline) -> bool:
+        """Returns whether a majority of the Sentinels names the connection's server as master."""
+
+    @abstractmethod
     def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
 
@@ -114,7 +119,7 @@ class AbstractEngine(EngineBase, ABC):
 
     def check_data_loss(self, shard: int, *, marking: bool = False) -> bool:
         """Runs `LossDetector.check`, without waiting for replicas."""
-        call = self.loss_detector.check(shard, durable=self.durability.is_on, marking=marking)
+        call = self.loss_detector.check(shard, durable=self.durability.is_strict, marking=marking)
         with skip_replica_wait():
             return self.run(call)
 
@@ -341,12 +346,15 @@ class ShardConnection(ABC, Generic[E, C]):
         self._check_shard()
         note_sent(call)
         try:
-            return self._run_by_sha_or_source(call, packed)
+            reply = self._run_by_sha_or_source(call, packed)
         except SchemaMismatch:
             self._check_loss_quietly()
             self._engine.confirm_layout(self.shard, self._deadline)
             # Encode the request again, because `packed` may contain an outdated shard count.
-            return self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
+            reply = self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
+        if self.shard not in self._engine.loss_detector.checked:
+            self._check_loss_quietly()  # The call has given up waiting for replicas.
+        return reply
 
     def _run_on_full_redis(self, call: Call[Any]) -> Any:
         """Retries a script that Redis rejected for lack of memory.
@@ -408,7 +416,7 @@ class ShardConnection(ABC, Generic[E, C]):
         engine = self._engine
         detector = engine.loss_detector
         if detector.watches(self.shard):
-            call = detector.check(self.shard, durable=engine.durability.is_on, marking=True)
+            call = detector.check(self.shard, durable=engine.durability.is_strict, marking=True)
             with skip_replica_wait(), suppress(CoordqError):
                 read_reply(call, self._run_by_sha_or_source(call, engine.encoder.pack(call)))
         detector.checked.add(self.shard)
@@ -449,7 +457,7 @@ class ShardConnection(ABC, Generic[E, C]):
         if block_s:
             self._deadline.postpone(block_s)
         try:
-            if self._engine.durability.applies_to(operation):
+            if self._engine.durability.applies_to(operation, self.shard):
                 reply = self._exchange_confirmed(connection, packed, wait_s, block_s)
             else:
                 with self._time_limit(connection, wait_s, block_s):
@@ -508,20 +516,35 @@ class ShardConnection(ABC, Generic[E, C]):
                 raise reply
             finally:
                 del reply  # Avoid a reference cycle through the traceback.
-        shows_nothing = block_s > 0 and reply is None
-        if not confirmation.is_complete(replies) and not shows_nothing:
+        if block_s and reply is None:  # The reply shows no data, so there is nothing to confirm.
+            confirmation.is_complete(replies)
+        elif not self._is_confirmed(confirmation, connection, replies):
             self._wait_for_replicas(confirmation, connection)
         return reply
 
     def _wait_for_replicas(self, confirmation: Confirmation, connection: C) -> None:
-        while True:
-            wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
-            replies = self._exchange(connection, confirmation.next_round(), wait_s)
-            if confirmation.is_complete(replies):
-                return
+        while not self._run_round(confirmation, connection):
             # Stop waiting after a failover, since the replicas now follow another master.
             self._engine.check_not_replaced(connection, self._deadline)
             sleep(confirmation.pause_s)
+
+    def _run_round(self, confirmation: Confirmation, connection: C) -> bool:
+        """Checks the replicas once, and returns whether the wait is over."""
+        wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
+        replies = self._exchange(connection, confirmation.next_round(), wait_s)
+        return self._is_confirmed(confirmation, connection, replies)
+
+    def _is_confirmed(self, confirmation: Confirmation, connection: C, replies: list[Any]) -> bool:
+        """Returns whether the wait is over, given the replies of a round."""
+        if confirmation.is_complete(replies):
+            return True
+        if confirmation.is_script_missing:
+            return self._run_round(confirmation, connection)
+        if not confirmation.needs_sentinels:
+            return False
+        have_agreed = self._engine.is_named_by_sentinels(connection, self._deadline)
+        confirmation.note_sentinels(have_agreed=have_agreed)
+        return have_agreed
 
     def _exchange(
         self,

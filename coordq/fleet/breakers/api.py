@@ -22,6 +22,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import time_limit
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
 from coordq.fleet.breakers import calls
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
@@ -259,8 +260,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """
         began_s = monotonic()
         try:
-            async with time_limit(REPORT_TIMEOUT_S):
-                reply = await self._engine.run(calls.record_calls(state.subject, report, ask=ask))
+            call = calls.record_calls(state.subject, report, ask=ask)
+            with skip_replica_wait():  # A missing replica would use up the time limit.
+                async with time_limit(REPORT_TIMEOUT_S):
+                    reply = await self._engine.run(call)
         except (ReadOnly, RedisUnreachable, TimeoutError):
             with state.lock:
                 state.mark_redis_unreachable(report, monotonic())

@@ -80,8 +80,8 @@ class GlobalOptions:
         return parse(self.url, namespace=self.namespace)
 
     def extend_timeout(self, engine: EngineBase) -> None:
-        """Extends the Redis timeout if writes wait for replicas, unless the user set a timeout."""
-        if self.redis_timeout is None and engine.durability.is_on:
+        """Extends the Redis timeout for `durability=replicas`, unless the user set a timeout."""
+        if self.redis_timeout is None and engine.durability.is_strict:
             engine.redis_timeout_s = DURABLE_TIMEOUT_S
 
     def outlast_failovers(self) -> None:
@@ -143,7 +143,7 @@ class GlobalOptions:
         from coordq.interfaces.cli.views.rates import replica_warnings
 
         click.get_current_context().with_resource(skip_replica_wait())
-        if self.client.engine.durability.is_on:
+        if self.client.engine.durability.is_strict:
             for warning in replica_warnings(self.client):
                 self.print_note(warning.text)
 
@@ -236,7 +236,7 @@ OPTIONS: Final = (
         metavar="SECONDS",
         envvar="COORDQ_REDIS_TIMEOUT",
         help="How long to retry while Redis is unreachable, also COORDQ_REDIS_TIMEOUT. "
-        "Default: 3, or 10 with durability. Waits for a result allow 60 for a failover.",
+        "Default: 3, or 10 with durability on. Waits for a result allow 60 for a failover.",
     ),
     _option("--json", is_flag=True, envvar="COORDQ_JSON", help="Print JSON, also COORDQ_JSON."),
 )

@@ -17,10 +17,12 @@ NOTES_MAX: Final = 10
 
 def complete_task_name(ctx: click.Context, _param: click.Parameter, prefix: str) -> list[str]:
     """Returns task names for shell completion, or an empty list if Redis is unavailable."""
+    from coordq.engine.durability import skip_replica_wait
+
     cli = ctx.ensure_object(GlobalOptions)
     cli.redis_timeout = COMPLETION_TIMEOUT_S
     try:
-        with cli.connect() as client:
+        with skip_replica_wait(), cli.connect() as client:
             return [name for name in client.catalog.names() if name.startswith(prefix)]
     except CoordqError:
         return []

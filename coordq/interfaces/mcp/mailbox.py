@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from coordq.engine import keys
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, NotFound
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.channel import shard_of_channel
@@ -98,7 +99,7 @@ async def count_unread(client: AsyncClient, agent: str) -> int:
     require reading them. On an error this returns 0, since the count is only an extra field in a
     tool's answer and must not make the tool fail.
     """
-    with suppress(CoordqError, TimeoutError):
+    with suppress(CoordqError, TimeoutError), skip_replica_wait():
         async with asyncio.timeout(COUNT_TIMEOUT_S):
             return await _count_unread(client, agent)
     return 0

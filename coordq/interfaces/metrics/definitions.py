@@ -108,7 +108,12 @@ DATA_LOSS_START: Final = Metric(
     "When the last loss of writes began; 0 if Redis came back empty.",
     "kind",
 )
-DURABILITY: Final = Metric("coordq_durability", "1 if calls wait for the replicas of Redis.")
+DURABILITY: Final = Metric(
+    "coordq_durability", "1 if durability is on, so that calls fail while Redis has no replica."
+)
+AWAITED_REPLICAS: Final = Metric(
+    "coordq_redis_awaited_replicas", "Replicas that confirm calls, on the shard with the fewest."
+)
 REDIS_REPLICAS: Final = Metric(
     "coordq_redis_replicas", "Replicas that are known to keep up, at the primary with the fewest."
 )

@@ -12,6 +12,7 @@ from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
+from coordq.engine.durability import Mode
 from coordq.engine.durability_setting import read_status
 from coordq.engine.scan import scan_pairs
 from coordq.engine.schema import read_info, read_time
@@ -222,7 +223,8 @@ class FleetReader:
 
     async def _read_durability(self) -> AsyncIterator[Sample]:
         status = await read_status(self._engine)
-        yield defined.DURABILITY, (), status.is_on
+        yield defined.DURABILITY, (), status.mode is Mode.REPLICAS
+        yield defined.AWAITED_REPLICAS, (), status.awaited
         # Export 0 if Redis does not report its replicas, so that the alert for missing replicas
         # fires. Without that report, coordq cannot confirm that a write was replicated.
         yield defined.REDIS_REPLICAS, (), status.replicas or 0

@@ -342,7 +342,7 @@ async def run_renewal(engine: AsyncEngine, call: Call[ClaimStatus | None]) -> Cl
     with skip_replica_wait():
         status = await engine.run(call)
     has_ended = status is not None and status.standing == "ended"
-    if has_ended and engine.durability.applies_to(call.script):
+    if has_ended and engine.durability.applies_to(call.script, call.shard):
         return await engine.run(call)
     return status
 

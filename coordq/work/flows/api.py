@@ -166,7 +166,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
             QueueFull: A queue is at its `max_backlog` or `max_bytes`.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
-            NotReplicated: With `durability=replicas`, too few replicas confirmed in time. The flow
+            NotReplicated: If too few replicas of Redis confirmed in time. The flow
                 may have started. To be able to repeat the call, pass a compiled flow.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """

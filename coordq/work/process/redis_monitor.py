@@ -67,8 +67,9 @@ async def check_shard(engine: AsyncEngine, shard: int) -> bool:
     """
     # The first call does not wait for replicas, so a loss is reported even if they are down.
     has_marked = await check_and_follow_clock(engine, shard)
-    if engine.durability.is_on:
-        await engine.run(engine.loss_detector.check(shard, durable=True, confirmed=True))
+    if engine.durability.is_waiting(shard):
+        is_strict = engine.durability.is_strict
+        await engine.run(engine.loss_detector.check(shard, durable=is_strict, confirmed=True))
     return has_marked
 
 
@@ -110,12 +111,12 @@ def move_timers(shard: int, step: ClockStep) -> Call[None]:
 
 async def add_last_marks(engine: AsyncEngine) -> None:
     """Records a clean shutdown, so that a later Redis restart does not raise a data loss alert."""
-    is_durable = engine.durability.is_on
+    is_strict = engine.durability.is_strict
     # Give up quickly, so that the exit is not delayed. At worst, a later Redis restart is reported
     # as a possible data loss.
     with suppress(CoordqError, TimeoutError), skip_replica_wait():
         async with asyncio.timeout(LAST_MARK_S):
             await engine.run_many(
-                engine.loss_detector.check(shard, durable=is_durable, is_last=True)
+                engine.loss_detector.check(shard, durable=is_strict, is_last=True)
                 for shard in range(engine.shards)
             )

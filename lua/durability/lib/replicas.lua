@@ -4,10 +4,11 @@ durability/lib/replicas: reads the replication offsets of this server's replicas
 An offset is a position in the stream of writes that a primary sends to its replicas. Offsets can be
 compared only while the replication id stays the same.
 ]]
+--- @include lib/optional_commands
 -- Returns the text of INFO replication, or nil if the server hides it.
 local function replication_info()
-  local is_allowed, info = pcall(redis.call, 'INFO', 'replication')
-  if not is_allowed or not string.find(info, 'master_replid:', 1, true) then return nil end
+  local info = try('INFO', 'replication')
+  if not info or not string.find(info, 'master_replid:', 1, true) then return nil end
   return info
 end
 

@@ -1,5 +1,5 @@
 --[[
-durability/lib/require_replica: rejects new work if durability is on and no replica is connected.
+durability/lib/require_replica: rejects new work in the mode "replicas" if none is connected.
 
 Without this check, the call would store its task or message and then raise NotReplicated. A caller
 that tried again would create a duplicate. This library instead replies NOREPLICAS before anything

@@ -365,5 +365,5 @@ async def durability(run: ScenarioRun) -> None:
     shard = run.client.engine.shards
     with skip_replica_wait():
         await run.call(Call("durability/set", shard, ("replicas",), id))
-        await run.call(Call("durability/prepare_wait", shard, ("",), id))
+        await run.call(Call("durability/prepare_wait", shard, (1, 0, 1, "", ""), id))
         await run.call(Call("durability/get", shard, (), id))

@@ -19,6 +19,7 @@ from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLocal
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import Call
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import time_limit
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
@@ -258,8 +259,10 @@ class BreakersAPI(APIBase):
         """
         began_s = monotonic()
         try:
-            with time_limit(REPORT_TIMEOUT_S):
-                reply = self._engine.run(calls.record_calls(state.subject, report, ask=ask))
+            call = calls.record_calls(state.subject, report, ask=ask)
+            with skip_replica_wait():  # A missing replica would use up the time limit.
+                with time_limit(REPORT_TIMEOUT_S):
+                    reply = self._engine.run(call)
         except (ReadOnly, RedisUnreachable, TimeoutError):
             with state.lock:
                 state.mark_redis_unreachable(report, monotonic())

@@ -15,6 +15,7 @@ from typing import Final, Literal
 
 from coordq.base import clock
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import (
     RENEW_S,
@@ -84,7 +85,7 @@ class ListenerHeartbeat:
             await asyncio.sleep(pause_s)
             # Retry soon after a failure. A successful renewal restores the normal pause below.
             pause_s = RETRY_S
-            with suppress(CoordqError, TimeoutError):
+            with suppress(CoordqError, TimeoutError), skip_replica_wait():
                 async with asyncio.timeout(RENEW_S):
                     await self._leave_unused(shard)
                     await self._renew(shard, full=number % FULL_EVERY == 0)
@@ -119,7 +120,8 @@ class ListenerHeartbeat:
                 await self._leave_unused(shard)
 
         self._versions.clear()
-        await last_call(leave_all(), "the worker could not leave its consumer groups", log=_log)
+        with skip_replica_wait():
+            await last_call(leave_all(), "the worker could not leave its consumer groups", log=_log)
 
     async def extend(self, child: ChildProcess, shard: int, visibilities_s: list[float]) -> None:
         """Extends the visibility of a child process's messages if the child fails to do so.

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.publish import BATCH_MAX, expire_nonces
 from coordq.fleet.bus.listeners.message_claim import MessageClaim
@@ -69,6 +70,6 @@ class NonceExpiry:
 
         Call this after `run` has ended.
         """
-        with suppress(TimeoutError):
+        with suppress(TimeoutError), skip_replica_wait():
             async with asyncio.timeout(PAUSE_S):
                 await self.flush()

@@ -333,7 +333,7 @@ def run_renewal(engine: Engine, call: Call[ClaimStatus | None]) -> ClaimStatus |
     with skip_replica_wait():
         status = engine.run(call)
     has_ended = status is not None and status.standing == "ended"
-    if has_ended and engine.durability.applies_to(call.script):
+    if has_ended and engine.durability.applies_to(call.script, call.shard):
         return engine.run(call)
     return status
 
