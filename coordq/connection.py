@@ -43,8 +43,9 @@ def connect(
             COORDQ_NAMESPACE or "main".
         redis_timeout: Seconds after which a Redis call, including its retries, raises
             RedisUnreachable. An unresponsive server is given at least one second, and a blocking
-            call's own wait is added. None waits forever, except that a write which may have been
-            applied is retried for at most 50 seconds. Defaults to 10.
+            call's own wait is added, as is the pause of a few seconds after a replica has failed.
+            None waits forever, except that a write which may have been applied is retried for at
+            most 50 seconds. Defaults to 10.
         consensus: The etcd URL for `client.consensus`, such as etcd://a,b,c, which is contacted on
             first use. By default COORDQ_CONSENSUS. If neither is set, consensus uses this Redis.
         gossip: The members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. By default

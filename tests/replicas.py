@@ -38,12 +38,12 @@ def resume_replication(master: Server) -> None:
     wait_until(lambda: replica_count(master), what="replication to go on")
 
 
-def wait_for_replication(master: Server, *, replicas: int = 1) -> None:
-    """Wait until so many replicas have all that `master` has written."""
+def wait_for_replication(master: Server, *, replicas: int = 1, key: str = "replicated") -> None:
+    """Wait until so many replicas have all that `master` has written. It must serve `key`."""
     with redis.Redis(HOST, master.port, single_connection_client=True) as connection:
 
         def have_confirmed() -> bool:
-            connection.set("replicated", 1, px=1000)
+            connection.set(key, 1, px=1000)
             return bool(connection.wait(replicas, 100) == replicas)
 
         wait_until(have_confirmed, what="the replicas to confirm")

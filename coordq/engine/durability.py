@@ -176,7 +176,7 @@ class WaitPlan(NamedTuple):
     """A reply of `durability/prepare_wait`, whose header explains the fields."""
 
     mode: Mode
-    status: Literal["wait", "cut-off", "read-only", "alone", "lost", "no-info"]
+    status: Literal["wait", "cut-off", "read-only", "alone", "lost", "replica", "no-info"]
     replication_id: bytes = b""
     required: Sequence[bytes] = ()
     offset: int = 0
@@ -196,6 +196,8 @@ class _ShardReplicas:
 
     are_awaited: bool = False
     """Whether calls wait for them in the mode `auto`."""
+    replication_id: bytes = b""
+    """The primary on which calls last waited."""
     is_cut_off: bool = False
     """Whether the primary seems to be cut off, so that calls in the mode `auto` may fail."""
     alone_until: float = -math.inf
@@ -262,9 +264,12 @@ class Durability:
         self.mode = plan.mode
         replicas = self.shards[shard]
         replicas.distances.note_unrated(list(plan.unrated))
+        if plan.status == "lost" and plan.replication_id != replicas.replication_id:
+            replicas.are_awaited = False  # A new primary has no replicas yet, so none is given up.
         match plan.status:
             case "wait" | "cut-off":
                 replicas.are_awaited = True
+                replicas.replication_id = plan.replication_id
                 replicas.is_cut_off = plan.status == "cut-off"
                 self._alone_until = -math.inf
             case "alone":

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from coordq.base.clock import monotonic
 from coordq.base.wording import pluralize
+from coordq.engine import dry_run
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline
 from coordq.engine.durability import PREPARE_WAIT, Durability, Mode, WaitPlan, unsupported
 from coordq.engine.durability_distance import NEAR_US
@@ -144,10 +145,8 @@ class Confirmation:
             reason = "durability was turned off" if plan.mode is Mode.OFF else "they cannot wait"
             self._end_stall(reason)
             return True
-        if plan.status == "read-only" and plan.mode is Mode.AUTO:
-            if self._first is not None:
-                raise ConnectionError("the server stopped accepting writes while the call waited")
-            return True  # The request has only read, since the server would have rejected a write.
+        if plan.status == "replica" or (plan.mode is Mode.AUTO and dry_run.current()):
+            return True
         if self._first is None:
             self._first = plan
             self._first_reply_at = self._last_reply_at = monotonic()

@@ -19,6 +19,7 @@ Returns  {mode, status, replication_id, required, offset, unrated, now_us}, whic
                          "read-only"  this script could not write, which makes WAIT useless
                          "alone"      do not wait
                          "lost"       the shard has had replicas, but none is left to wait for
+                         "replica"    this server is a replica, so the call has only read
                          "no-info"    the mode is "replicas", but the server hides INFO replication
          replication_id  the primary's replication ID
          required        the addresses of the replicas that must confirm the data
@@ -74,8 +75,8 @@ end
 
 local replication_id = info_value(info, 'master_replid:')
 if info_value(info, 'role:') ~= 'master' then
-  if is_strict then return redis.error_reply('READONLY this server is a replica now.') end
-  return { mode, 'read-only', replication_id }
+  if not is_strict and ARG.is_repeat == '0' then return { mode, 'replica' } end
+  return redis.error_reply('READONLY this server is a replica now.')
 end
 
 --- @include lib/clock
@@ -202,11 +203,11 @@ change('required', table.concat(required_entries, ' '))
 store_ratings()
 
 local status = is_cut_off and 'cut-off' or 'wait'
-if #required == 0 and not is_strict then status = 'lost' end
 -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
 if try('PERSIST', META_KEY) then
   redis.call('HSET', META_KEY, unpack(changes))
 else
   status = 'read-only'
 end
+if #required == 0 and not is_strict then status = 'lost' end
 return { mode, status, replication_id, required, tonumber(current_offset), unrated, now_us }

@@ -1,4 +1,4 @@
-"""Measures how much longer calls take with `durability=replicas`.
+"""Measures how much longer calls take if they wait for replicas, as they do by default.
 
 Two namespaces share one primary with two replicas, and take turns. All servers are on this machine:
 on a network, each wait also takes a round trip to the slowest replica.
@@ -19,6 +19,7 @@ from benchmarks.state import steps
 from benchmarks.tasks import BULK, DRAIN, PAYLOAD, Figures, enqueue
 from benchmarks.workers import RunTimesFile, drain_rate, worker
 from coordq import Client, connect
+from coordq.engine._sync.durability_setting import turn_off
 
 REPLICAS: Final = 2
 CALLS: Final = 2_000
@@ -77,13 +78,14 @@ _WORKLOADS: Final[dict[str, Callable[[Client, str], float]]] = {
 
 
 def durability() -> Figures:
-    """Returns the time for one task or step with the setting off and on."""
+    """Returns the time for one task or step without and with the wait."""
     figures: Figures = {}
     with _primary_with_replicas() as primary:
         off_url = f"{primary.url}?ns=off"
-        on_url = f"{primary.url}?ns=on&durability=replicas"
+        on_url = f"{primary.url}?ns=on"
         for name, measure_ms in _WORKLOADS.items():
             with connect(off_url) as off, connect(on_url) as on:
+                turn_off(off.engine)
                 off_ms = measure_ms(off, off_url)
                 on_ms = measure_ms(on, on_url)
             primary.flush()

@@ -209,6 +209,16 @@ groups:
           summary: "A primary has only one replica. If either fails, all work stops."
           runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
 
+      - alert: CoordqUnreplicated
+        expr: |-
+          max by (namespace) (coordq_redis_awaited_replicas and coordq_durability == 0) == 0
+          and max by (namespace) (max_over_time(coordq_redis_awaited_replicas[1d])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Calls no longer wait for a replica of Redis, so a failover can lose writes."
+          runbook: docs/production/troubleshooting.md#calls-no-longer-wait-for-replicas
+
       - alert: CoordqDataLoss
         expr: |-
           time() - max by (namespace) (coordq_last_data_loss_timestamp_seconds{kind="certain"} > 0) < 3600

@@ -428,6 +428,26 @@ tests:
               summary: A primary has only one replica. If either fails, all work stops.
               runbook: docs/production/troubleshooting.md#calls-wait-for-replicas
 
+  - name: CoordqUnreplicated
+    interval: 1m
+    input_series:
+      - { series: 'coordq_durability{namespace="bad"}', values: 0x15 }
+      - { series: 'coordq_redis_awaited_replicas{namespace="bad"}', values: 1x2 0x12 }
+      - { series: 'coordq_durability{namespace="good"}', values: 0x15 }
+      - { series: 'coordq_redis_awaited_replicas{namespace="good"}', values: 2x2 1x12 }
+      - { series: 'coordq_durability{namespace="single"}', values: 0x15 }
+      - { series: 'coordq_redis_awaited_replicas{namespace="single"}', values: 0x15 }
+      - { series: 'coordq_durability{namespace="on"}', values: 1x15 }
+      - { series: 'coordq_redis_awaited_replicas{namespace="on"}', values: 1x2 0x12 }
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: CoordqUnreplicated
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: Calls no longer wait for a replica of Redis, so a failover can lose writes.
+              runbook: docs/production/troubleshooting.md#calls-no-longer-wait-for-replicas
+
   - name: CoordqDataLoss
     interval: 1m
     input_series:

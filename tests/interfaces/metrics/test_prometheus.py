@@ -341,6 +341,8 @@ def test_the_replicas_fail(fleet: WatchedFleet, server_binary: Path, tmp_path: P
             trio.second_replica.kill9()
         with fleet.raises_alert("CoordqNoReplica", namespace="other"):
             trio.replica.kill9()
+        with fleet.raises_alert("CoordqUnreplicated", namespace="other"):
+            trio.master.ask("HSET", keys.meta(keys.root("main", 0)), "durability", "auto")
 
 
 def test_redis_loses_writes(fleet: WatchedFleet, server_binary: Path, tmp_path: Path) -> None:

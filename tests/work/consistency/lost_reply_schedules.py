@@ -100,7 +100,7 @@ def take_schedules_turn_in_a_tick(shard: ShardClient) -> tuple[Call[Any], Check]
     turn, check_turn = take_schedules_turn(shard)
 
     def check(result: Any) -> None:
-        ((reply,),) = result.replies
+        ((reply,),) = result
         check_turn(turn.read(reply))
 
     return run_checks(0, [(turn.script, *turn.args)]), check
