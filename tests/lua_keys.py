@@ -187,10 +187,7 @@ LUA_KEYS = {
     ),
     "event-nonce:<nonce>": "Calls that a circuit breaker has counted already: STRING, expires.",
     "agent-owner:<name>": "The MCP client that acts as this agent: STRING, expires; shard 0.",
-    "expired-lease-seen": (
-        "The expiry time of a worker lease that a claimant found expired: "
-        "STRING for a week, on each shard."
-    ),
+    "outage": "The last silence of all workers and the leader: HASH, on each shard.",
     "staged-edges:<staged_id>:<id>": "Edges to nodes that are still being added: LIST.",
     "cycle-search:<id><origin_id>": "The tasks that a long search for a cycle has reached: HASH.",
     "cycle-search:<id><origin_id>:next": (

@@ -91,6 +91,17 @@ class CLOCK:
     """
 
 
+class LEASE:
+    """The numbers that leases and their grace periods depend on."""
+
+    DEFAULT_MS: Final = 10_000
+    """The default length of a worker's lease."""
+    FIRST_WORKER_SCORE: Final = 1_125_899_906_842_624
+    """2 ** 50. From here on, a score in ZSET lease stands for a worker (tasks/lib/worker_lease)."""
+    OUTSIDE_GRACE_MAX_MS: Final = 60_000
+    """The longest time for which an outside agent keeps an expired claim after an outage."""
+
+
 class FILL_LEVEL:
     """Memory thresholds, as percentages of Redis's `maxmemory`. At 100, new work is rejected."""
 
@@ -171,6 +182,8 @@ class FLAG:
     """
     HOLDS_PERMITS: Final = "h"
     """The task holds permits of its limits."""
+    EXCLUSIVE: Final = "Z"
+    """The task holds the only permit of a limiter, so it was promised to run alone."""
     HAS_PLACE: Final = "O"
     """The task is in line at a limiter that runs tasks in order. See `limits/lib/ordered_keys`."""
     PAID_LIMITS: Final = "g"

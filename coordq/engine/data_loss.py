@@ -97,8 +97,6 @@ class ClockStep(NamedTuple):
     """The last known time before the jump."""
     step_ms: int
     """The size of the jump, which is negative if the clock went backwards."""
-    only_heartbeats: bool = False
-    """Whether to correct only the stored heartbeat times for the jump, and leave timers alone."""
 
 
 def adopt_redis_time(offset_ms: int) -> None:
@@ -151,7 +149,7 @@ class ClockWatch:
 
         The jump is logged only by the process that detected it.
         """
-        self.steps[shard] = ClockStep(from_ms, step_ms, status == b"heartbeats")
+        self.steps[shard] = ClockStep(from_ms, step_ms)
         if status == b"new":
             _log.warning(
                 "the clock of Redis has stepped %s by about %d s on shard %d, from %s. Leases are "

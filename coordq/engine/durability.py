@@ -34,6 +34,8 @@ NEVER_WAIT: Final = frozenset(
         # Heartbeats and leases do not wait, so that a stalled replica cannot make a healthy process
         # look dead.
         "tasks/heartbeat",
+        "tasks/list_worker_claims",
+        "tasks/watch_leases",
         "tasks/reclaim_expired",
         "tasks/unregister_worker",
         "rq/renew_started",

@@ -14,6 +14,7 @@ from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Durability
 from coordq.engine.durability_sentinels import SentinelVote
 from coordq.engine.durability_wait import Confirmation
+from coordq.engine.reconnect import OutageRecord
 from coordq.engine.redis_errors import TooManyClients
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.server_info import InfoCopies
@@ -52,6 +53,7 @@ class EngineBase:
         # mark that they lack, and notices if one of them is promoted.
         self.durability = Durability(address, self.encoder, self.loss_detector.checked.discard)
         self._sentinel_vote = SentinelVote(address) if address.kind == "sentinel" else None
+        self.last_outage = OutageRecord()
         self.uses_default_url = False
         """Whether the default client fell back to the embedded server, because no URL is set."""
         self._name = name
@@ -101,6 +103,7 @@ class EngineBase:
         replaced without any connection breaking.
         """
         self._outdated.add(shard)
+        self.last_outage.note_failure()
 
     def _note_failed_connect(self, shard: int, error: BaseException) -> None:
         """Records a failed connection attempt, so that the shard's server is looked up again.

@@ -113,11 +113,17 @@ def due(root: str) -> str:
 
 
 def lease(root: str) -> str:
-    """The ZSET of claims, scored by when each lease ends, in milliseconds.
+    """The ZSET of claims, each as `<task ID>|<fencing token>`.
 
-    Each member is `<task ID>|<fencing token>`.
+    The score stands for the claim's worker, or is the time at which the claim's own lease ends. See
+    lua/tasks/lib/worker_lease.lua.
     """
     return f"{root}lease"
+
+
+def worker_leases(root: str) -> str:
+    """The ZSET of workers, scored by when the lease of each ends, in milliseconds."""
+    return f"{root}worker-leases"
 
 
 def fence(root: str) -> str:

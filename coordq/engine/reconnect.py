@@ -5,7 +5,8 @@ once.
 
 Reads, and writes guarded by a fencing token or a version, can be retried at any time. Redis
 deduplicates other writes only for `REPEAT.WINDOW_MS`, so their retries stop before that window
-ends, regardless of the timeout.
+ends, regardless of the timeout. The calls of handlers are the exception: an error would fail the
+attempt, and the next attempt would repeat the call anyway.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn, TypeVar
 
 from coordq.base.clock import monotonic
+from coordq.base.handler_state import current_claims, owner_of_caller
 from coordq.engine import scripts
 from coordq.engine.call import Call
-from coordq.engine.codes import REPEAT
+from coordq.engine.codes import LEASE, REPEAT
 from coordq.engine.deadline import WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import RedisURL
@@ -27,6 +29,7 @@ from coordq.errors import RedisUnreachable
 T = TypeVar("T")
 FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
+OUTAGE_MIN_S: Final = 1.0
 REPEAT_MAX_S: Final = REPEAT.WINDOW_MS / 1000 - REPLY_TIMEOUT_S
 """How long a write may be retried.
 
@@ -59,6 +62,35 @@ better than a lost one.
 """
 
 
+class OutageRecord:
+    """Remembers an engine's last outage, which is a series of failed attempts."""
+
+    def __init__(self) -> None:
+        self._began_at = self._failed_at = -math.inf
+
+    def note_failure(self) -> None:
+        """Records that a connection has failed just now."""
+        now = monotonic()
+        if now - self._failed_at > 2 * REPLY_TIMEOUT_S:
+            self._began_at = now
+        self._failed_at = now
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether other clients may not have come back from the same outage yet.
+
+        They get as much time as the outage took, as in lua/tasks/reclaim_expired.lua. A single
+        failure is no outage, but a connection that was reset.
+        """
+        took_s = self._failed_at - self._began_at
+        if not took_s > OUTAGE_MIN_S:
+            return False
+        # The outage began up to one attempt before its first failure, and ended as long after its
+        # last.
+        grace_s = min(took_s + REPLY_TIMEOUT_S, LEASE.OUTSIDE_GRACE_MAX_MS / 1000)
+        return monotonic() < self._failed_at + REPLY_TIMEOUT_S + grace_s
+
+
 def note_sent(call: Call[Any]) -> None:
     """Records when the call was first sent.
 
@@ -71,6 +103,8 @@ def note_sent(call: Call[Any]) -> None:
 def check_may_repeat(call: Call[Any], address: RedisURL) -> None:
     """Raises RedisUnreachable if it is too late for Redis to deduplicate a retry of the call."""
     if call.first_sent_at is None or monotonic() - call.first_sent_at < REPEAT_MAX_S:
+        return
+    if current_claims.get() or owner_of_caller():
         return
     if call.script in _WITHOUT_RECEIPT or scripts.load(call.script).runs_once:
         # Clear the time of the first attempt, so that this check does not block a caller who
@@ -113,10 +147,9 @@ def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float 
     advice = "Check that it runs and that the address is right."
     if where.partition("://")[0].endswith(("+sentinel", "+cluster")):
         advice += " If a failover is under way, try again."
+    within = "" if redis_timeout_s is None else f" within {redis_timeout_s:g} s"
     raise RedisUnreachable(
-        f"Redis at {where} did not answer within {redis_timeout_s:g} s: {str(error).rstrip('.')}. "
-        f"{advice}",
-        url=where,
+        f"Redis at {where} did not answer{within}: {str(error).rstrip('.')}. {advice}", url=where
     ) from error
 
 

@@ -127,6 +127,9 @@ class FakeBackend:
     def seconds_left(self, claim: Claim, /) -> float:
         return math.inf
 
+    async def confirm_claim(self, claim: Claim, /) -> None:
+        pass
+
     async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Does nothing, since a FakeContext has no budget."""
 

@@ -50,7 +50,8 @@ from coordq.work.worker.child.running.input_loader import InputLoader, needs_inp
 from coordq.work.worker.child.startup.builtin_tasks import builtin
 from coordq.work.worker.dry_executor import in_this_process
 
-CLAIMANT: Final = "inline/0.0:a"
+CLAIMANT: Final = "inline/0.0"
+"""Without the name of a claim loop, so that its claims need no heartbeats."""
 LEASE_MS: Final = 3_600_000
 """The task lease, which is long enough to survive a pause in a debugger."""
 RUNS_MAX: Final = 10_000

@@ -10,8 +10,7 @@ ARGV[3...] batches  any number of batches, each consisting of:
          stream    the stream that contains the messages; see bus/lib/channel
          amount    the number of entry IDs that follow, from 1 to 500
 
-Returns  the number of messages whose timeout was restarted. Messages that the consumer no longer
-         holds are skipped.
+Returns  the messages that the consumer no longer holds, each as "<group> <stream> <entry ID>"
 
 Each call also counts as a heartbeat, so an idle consumer calls this script without batches.
 ]]
@@ -21,13 +20,16 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include bus/lib/acknowledge
 --- @include bus/lib/pending_entry
 local consumer = ARG.consumer
-local extended = 0
+local lost = {}
 local at = ARG_INDEX.batches
 
 local function extend(group, stream, id, visible_at)
-  if find_holder(stream_key(stream), group, id) ~= consumer then return 0 end
-  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', visible_at, stream .. ' ' .. id)
-  return 1
+  local member = stream .. ' ' .. id
+  if visible_at and find_holder(stream_key(stream), group, id) == consumer then
+    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', visible_at, member)
+  else
+    lost[#lost + 1] = group .. ' ' .. member
+  end
 end
 
 redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', now_text, consumer)
@@ -37,13 +39,11 @@ while at <= #ARGV do
   local amount = tonumber(ARGV[at + 2])
   local settings = get_group_settings(group)
   local ids_at = at + 3
-  if settings then
-    local visible_at =
-      string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
-    for i = ids_at, ids_at + amount - 1 do
-      extended = extended + extend(group, stream, ARGV[i], visible_at)
-    end
+  local visible_at = settings
+    and string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
+  for i = ids_at, ids_at + amount - 1 do
+    extend(group, stream, ARGV[i], visible_at)
   end
   at = ids_at + amount
 end
-return extended
+return lost

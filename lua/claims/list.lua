@@ -16,8 +16,13 @@ local page =
   redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500)
 local held = {}
 for i = 1, #page[2], 2 do
-  local holder, is_worker = holder_of(page[2][i])
-  if holder and not is_worker and tonumber(page[2][i + 1]) > now then
+  local ends_ms = tonumber(page[2][i + 1])
+  local has_own_lease = now < ends_ms and ends_ms < LEASE.FIRST_WORKER_SCORE
+  local holder, is_worker
+  if has_own_lease then
+    holder, is_worker = holder_of(page[2][i])
+  end
+  if holder and not is_worker then
     held[#held + 1] = page[2][i]
     held[#held + 1] = holder
   end

@@ -27,8 +27,7 @@ Returns  {first, last, added, missing, durable, now_ms, step, {report, ...}}
          durable   1 if calls wait for all replicas
          step      {from_ms, step_ms, status} if Redis's clock has jumped and the caller is a
                    `logger`, otherwise false. After a jump, call engine/move_timers. status
-                   is "new" if this call found the jump, "pending" if an earlier call did, or
-                   "heartbeats" if only workers' heartbeats remain to be corrected
+                   is "new" if this call found the jump, or "pending" if an earlier call did
          report    one detected problem, as {since_ms, until_ms, kind, logger, new}, oldest first.
                    The times bound the affected period, and since_ms is 0 if all data was lost.
                    `kind` is a LOSS code. `new` is 1 if this call created the report.

@@ -7,9 +7,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  from_ms   the last known time before the step, see engine/lib/clock_steps
 ARGV[2]  step_ms   how far the clock jumped, negative if it jumped back
-ARGV[3]  which     "all" to move all affected timers. "heartbeats" moves only workers' leases and
-                   heartbeats, which workers may keep writing with the old time just after a jump.
-ARGV[4]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+ARGV[3]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
                    until the returned cursor is "".
 
 Returns  {cursor}
@@ -25,14 +23,12 @@ stand for a time of day, and so must not fire early.
 --- @include lib/clock
 --- @include lib/pages
 --- @include tasks/lib/record
---- @include tasks/lib/claim_holder
 local PAGE = 100
 local OVERDUE_MS = 60000
 local LEASE_MIN_MS = 10000
 local server_key = KEYS[1] .. 'marks:server'
 local step_ms = tonumber(ARG.step_ms)
 local is_back = step_ms < 0
-local moves_all = ARG.which == 'all'
 -- After the clock has jumped back, timers that were already overdue are in the future again. Start
 -- the range earlier to include them.
 local first_ms = tonumber(ARG.from_ms) - (is_back and math.min(-step_ms / 2, OVERDUE_MS) or 0)
@@ -51,11 +47,6 @@ end
 local function moved_lease(at_ms)
   if not is_back then return moved_time(at_ms) end
   return math.min(at_ms, math.max(now + LEASE_MIN_MS, at_ms + step_ms))
-end
-
-local function moved_claim(at_ms, member)
-  local _, is_worker = holder_of(member)
-  return (moves_all or is_worker) and moved_lease(at_ms) or nil
 end
 
 local function moved_timer(at_ms, member)
@@ -114,15 +105,14 @@ local function move_all(state)
     state[name] = state[name] or {}
     return move_members(name, moved, state[name])
   end
-  if move('lease', moved_claim) then return true end
-  if is_back and move('workers', moved_time) then return true end
-  if not moves_all then return false end
+  if move('lease', moved_lease) or move('worker-leases', moved_lease) then return true end
   state.groups = state.groups or {}
   if scan_members('HSCAN', KEYS[1] .. 'bus:groups', state.groups, move_deliveries) then
     return true
   end
   if not is_back then return false end
-  return move('bus:consumer-heartbeats', moved_time)
+  return move('workers', moved_time)
+    or move('bus:consumer-heartbeats', moved_time)
     or move('pauses', moved_time)
     or move('due', moved_timer)
 end
@@ -132,11 +122,9 @@ redis.call('PERSIST', server_key)
 local step_from, pending = unpack(redis.call('HMGET', server_key, 'step_from', 'step_pending'))
 -- Do nothing if this clock jump was already handled. Handling it again would wrongly shift the
 -- timers that were set since.
-if step_from ~= ARG.from_ms or (moves_all and pending ~= '1') then return { '' } end
+if step_from ~= ARG.from_ms or pending ~= '1' then return { '' } end
 local state = read_cursor(ARG.cursor)
 if move_all(state) then return { cjson.encode(state) } end
-if moves_all then
-  if is_back then move_expiries() end
-  redis.call('HDEL', server_key, 'step_pending')
-end
+if is_back then move_expiries() end
+redis.call('HDEL', server_key, 'step_pending')
 return { '' }

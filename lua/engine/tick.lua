@@ -22,6 +22,7 @@ local scripts = {
   --- @embed schedules/get
   --- @embed schedules/take_turn
   --- @embed supervisor/read_heartbeats
+  --- @embed tasks/watch_leases
   --- @embed topology/get
   --- @embed work_history/get_settings
 }

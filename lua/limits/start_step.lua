@@ -26,7 +26,8 @@ ARGV[1]  request   a JSON object with these fields (limits/lib/step_limits expla
          is_reserved   whether the task has reserved its own cost from this limiter
 
 Returns  one of:
-         {"granted", limiter, ...}         The step may start. The reply lists any of its limiters
+         {"granted", alone, limiter, ...}  The step may start. `alone` is 1 if it has the only
+                                           permit of a limit. The reply lists any of its limiters
                                            for which no limit is set.
          {"wait", limiter, wait_ms, stay}  The step must wait. `wait_ms` is an estimate, and may be
                                            0. `stay` is 1 if the worker should not end the run

@@ -13,7 +13,7 @@ Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, hear
          cursor    "" on the last page. Earlier pages contain only infos, so that all heartbeats
                    are read at the same moment
          seen      the last time at which any leader read the heartbeats, or 0 if none has
-         grace_ms  what remains of the grace period after a Redis outage (see tasks/heartbeat), or 0
+         grace_ms  what remains of the grace period after a Redis outage (see lib/outage), or 0
                    if there is none
          known     how many workers the member list has
          expect, writable  the settings from supervisor/set_fleet_policy, or 0 if unset

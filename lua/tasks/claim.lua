@@ -8,7 +8,7 @@ ARGV[1]  claimant  the caller's name, <worker>/<child process>:<fetcher>. The pa
 ARGV[2]  nonce     a unique ID for this call, which must stay the same in a retry
 ARGV[3]  want      the maximum number of tasks, 1 to 1000; fewer are granted if they are large or
                    have limits; see tasks/lib/grant_claims
-ARGV[4]  lease_ms  the lease duration, which heartbeats extend
+ARGV[4]  lease_ms  the lease duration; see tasks/lib/worker_lease
 ARGV[5]  queues    space-separated queue names, in order of preference. One call should cover at
                    most 100 queues, 250 routes and 2,000 combinations of the two
 ARGV[6]  served    the routes that the caller can run, with a space before and after each. A route

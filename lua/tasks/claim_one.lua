@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  the name of the claiming worker or agent, as in tasks/claim
 ARGV[2]  nonce     a unique ID for this call, which must stay the same in a retry
-ARGV[3]  lease_ms  the lease duration, which heartbeats extend
+ARGV[3]  lease_ms  the lease duration
 ARGV[4]  id        the task ID
 ARGV[5]  version   the record version that the task must still have, or -1 to skip this check
 

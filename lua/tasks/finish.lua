@@ -6,7 +6,7 @@ KEYS[1]  root        prefix of every key of the shard
 ARGV[1]  claimant    the name of the claiming worker or agent, as in tasks/claim
 ARGV[2]  nonce       a unique ID for this call, which must stay the same in a retry
 ARGV[3]  want        the maximum number of new tasks to claim, which may be 0
-ARGV[4]  lease_ms    the lease duration, which heartbeats extend
+ARGV[4]  lease_ms    the lease duration; see tasks/lib/worker_lease
 ARGV[5]  queues      the queues to claim from, as in tasks/claim
 ARGV[6]  served      the routes that the caller can run, as in tasks/claim
 ARGV[7]  release     the release name of the worker's code; "-" if it is not known

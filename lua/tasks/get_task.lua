@@ -45,6 +45,13 @@ local function ms_left(key, member)
   return score and math.floor(tonumber(score) - now)
 end
 
+local function lease_left_ms()
+  local left_ms = ms_left('lease', id .. '|' .. task.fence)
+  local has_own_lease = not left_ms or now + left_ms < LEASE.FIRST_WORKER_SCORE
+  if has_own_lease then return left_ms end
+  return ms_left('worker-leases', string.match(task.worker, '^[^/]*'))
+end
+
 local position = false
 if task.state == STATE.READY then
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. ready_list_of(task)
@@ -134,7 +141,7 @@ return {
   with_outcome(task, 0),
   ARG.args == '1' and redis.call('GET', KEYS[1] .. 'p:' .. id),
   redis.call('GET', KEYS[1] .. 'progress:' .. id),
-  task.state == STATE.RUNNING and ms_left('lease', id .. '|' .. task.fence),
+  task.state == STATE.RUNNING and lease_left_ms(),
   task.state == STATE.SCHEDULED and ms_left('due', id),
   position,
   redis.call('HGETALL', KEYS[1] .. 'queue:' .. task.queue),

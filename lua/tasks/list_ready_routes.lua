@@ -17,38 +17,10 @@ Returns  {lists, expired, due, outbox, preference}. The last four values are 1 o
                      shards/lib/outbox)
          preference  whether the agent should announce when it is idle (see
                      agents/lib/claim_preference)
-
-After a Redis outage, all leases may have expired. The first worker heartbeat then pauses reclaiming
-(see tasks/heartbeat). But an outside agent may reconnect sooner, and would reclaim the tasks of
-healthy workers. So when this script first sees a worker's expired lease, it does not report the
-lease for 10 seconds. STRING expired-lease-seen holds that lease's expiry time, and the key's TTL
-shows when it was first seen.
 ]]
 --- @include lib/layout
 --- @include lib/clock
---- @include tasks/lib/claim_holder
-local function may_reclaim()
-  local GRACE_MS = 10000
-  local KEEP_MS = 7 * 86400000
-  local key = KEYS[1] .. 'expired-lease-seen'
-  local expired =
-    redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0, 100)
-  for i = 1, #expired, 2 do
-    local _, is_worker = holder_of(expired[i])
-    if is_worker then
-      if redis.call('MGET', key)[1] == expired[i + 1] then
-        return KEEP_MS - redis.call('PTTL', key) >= GRACE_MS
-      end
-      -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a
-      -- script only if its first write needs memory, and PERSIST needs none.
-      redis.call('PERSIST', KEYS[1] .. 'lease')
-      redis.call('SET', key, expired[i + 1], 'PX', KEEP_MS)
-      return false
-    end
-  end
-  return #expired > 0
-end
-
+--- @include tasks/lib/next_expiry
 -- Records the calling agent, so that `coordq why` can show it. Uses pcall, so that the agent can
 -- still find tasks when Redis is full.
 local function note_claimant()
@@ -62,6 +34,7 @@ end
 
 note_claimant()
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
+local expires_in_ms = next_expiry_ms()
 local lists = {}
 local last = string.format('%.0f', tonumber(ARG.limit) - 1)
 for i = ARG_INDEX.queues, #ARGV do
@@ -69,7 +42,7 @@ for i = ARG_INDEX.queues, #ARGV do
 end
 return {
   lists,
-  may_reclaim() and 1 or 0,
+  expires_in_ms and expires_in_ms <= 0 and 1 or 0,
   due,
   redis.call('EXISTS', KEYS[1] .. 'outboxes'),
   redis.call('EXISTS', KEYS[1] .. 'claim-preference'),

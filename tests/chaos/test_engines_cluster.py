@@ -95,7 +95,7 @@ def test_a_fleet_pauses_while_its_hash_slot_moves_and_then_continues(
         assert len(started(gate)) == 1
         assert not log.check(client, producer.acknowledged)
         assert len({number for number, _ in log.runs()}) == len(log.runs()), "once each"
-        assert "cancelling running tasks" not in fleet.log()
+        assert "whose lease had expired" not in fleet.log()
 
 
 def test_blocked_clients_follow_a_hash_slot_that_moves(
@@ -211,7 +211,7 @@ def test_a_primary_is_lost_under_load_and_its_replica_takes_over(
             gone = log.check(client, producer.acknowledged, may_be_gone=True)
 
             assert not confirmed & set(gone)
-            assert "cancelling running tasks" not in fleet.log()
+            assert "whose lease had expired" not in fleet.log()
             asyncio.run(_run_async(url, namespace))
 
 

@@ -62,7 +62,7 @@ def test_a_failover_under_load_loses_nothing_that_a_replica_had(
 
         assert not confirmed & set(gone)
         assert fleet.running
-        assert "cancelling running tasks" not in fleet.log(), "a failover costs no lease"
+        assert "whose lease had expired" not in fleet.log(), "a failover costs no lease"
 
 
 def test_claims_lost_by_a_failover_are_released(
@@ -117,7 +117,7 @@ def test_lost_writes_leave_a_consistent_state(
     with pytest.raises(TaskNotFound):
         vanished.describe()
     assert client.tasks.enqueue("job", unique="free again").created
-    assert shard.heartbeat(held, lost).lost == (lost.key,), "Redis does not know that claim"
+    assert lost.key not in shard.claims_of(), "Redis does not know that claim"
     assert shard.finish_one(lost) == "stale"
     assert shard.finish_one(held) == "ok", (
         "the claim was copied, its finish was not: it is accepted again"
@@ -152,7 +152,7 @@ def test_clients_leave_a_master_that_hangs(sentinel_group: SentinelGroup, namesp
                 lambda: sentinel_group.current_master()[1] == sentinel_group.replica.port,
                 within=120,
             )
-            assert shard.heartbeat(held).lost == (), "the call that hung finds the new master"
+            assert shard.heartbeat().held == 1, "the call that hung finds the new master"
         finally:
             sentinel_group.master.resume()
 

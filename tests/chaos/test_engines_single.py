@@ -61,7 +61,7 @@ def test_a_redis_killed_under_load_keeps_its_tasks(
         gone = log.check(client, producer.acknowledged, may_be_gone=appendfsync != "always")
 
         assert len(gone) < len(producer.acknowledged)
-        assert "cancelling running tasks" not in fleet.log()
+        assert "whose lease had expired" not in fleet.log()
         if appendfsync == "always":
             assert len(log.runs()) == len(producer.acknowledged), "no execution more than that"
 
@@ -99,7 +99,7 @@ def test_a_full_redis_drains_and_recovers(
         assert len(started(tmp_path / "gate")) == 4
         assert _expired_leases(client) == before
         log.check(client, producer.acknowledged)
-        assert "cancelling running tasks" not in fleet.log()
+        assert "whose lease had expired" not in fleet.log()
 
 
 def _expired_leases(client: Client) -> int:

@@ -13,7 +13,7 @@ from tests.conformance.test_tasks import (
     test_a_blocked_producer_continues,
     test_a_dead_letter_can_be_requeued,
     test_a_task_runs_and_its_result_is_kept,
-    test_brief_heartbeats_renew_leases,
+    test_heartbeats_keep_claims,
     worker,
 )
 from tests.fixtures.commands import Shell
@@ -27,7 +27,7 @@ __all__ = [
     "test_a_dead_letter_can_be_requeued",
     "test_a_task_runs_and_its_result_is_kept",
     "test_an_agent_works_off_limited_tasks",
-    "test_brief_heartbeats_renew_leases",
+    "test_heartbeats_keep_claims",
     "test_messages_are_published_received_and_acknowledged",
     "worker",
 ]

@@ -14,7 +14,6 @@ import pytest
 
 from coordq import Client, connect, connect_async
 from coordq.base.ids import new_id, shard_of
-from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import (
     Conflict,
@@ -28,7 +27,7 @@ from coordq.errors import (
 from coordq.work.tasks.calls.claim import claim as claim_call
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, brief_heartbeat, heartbeat
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat, list_worker_claims
 from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
 
@@ -170,7 +169,7 @@ def test_a_waiting_task_is_cancelled(client: Client, worker: SimulatedWorker) ->
     running = client.tasks.enqueue("job")
     ((shard, claim),) = worker.claim()
     assert running.cancel().requested
-    assert shard.heartbeat(claim).cancelled == (claim.key,)
+    assert shard.heartbeat().cancelled == {claim.key}
     assert shard.finish_one(claim, "cancelled") == "ok"
 
 
@@ -340,23 +339,16 @@ def test_the_async_client_does_the_same(
     asyncio.run(_async_scenario(engine_url, namespace, worker))
 
 
-def test_brief_heartbeats_renew_leases(engine_url: str, namespace: str) -> None:
-    """They are plain commands, which must reach each shard's node in a Cluster too."""
+def test_heartbeats_keep_claims(engine_url: str, namespace: str) -> None:
+    """A claim finds its worker's lease by a hash, which the server has to compute in Lua."""
 
     async def scenario() -> None:
         async with await open_async_engine(engine_url, namespace=namespace) as engine:
             for shard in range(engine.shards):
-                dedicated = await engine.dedicated(shard)
-                reply = await dedicated.run(heartbeat(shard, HeartbeatRequest("w1", info=b"{}")))
-                await dedicated.run(enqueue(task_request(shard=shard)))
-                (held,) = (
-                    await dedicated.run(claim_call(shard, claim_request(lease_ms=1000)))
-                ).claims
-                request = HeartbeatRequest("w1", (held.key,))
-                root = keys.root(namespace, shard)
-                commands = brief_heartbeat(root, request, reply.now_ms + 1000)
-                assert await dedicated.attempt(*commands) == [1, 1]
-                assert await dedicated.attempt(*commands) == [0, 0], "nothing that is newer"
-                await dedicated.close()
+                await engine.run(enqueue(task_request(shard=shard)))
+                (held,) = (await engine.run(claim_call(shard, claim_request()))).claims
+                reply = await engine.run(heartbeat(shard, HeartbeatRequest("w1", info=b"{}")))
+                assert reply.held == 1
+                assert await engine.run(list_worker_claims(shard, "w1")) == {held.key}
 
     asyncio.run(scenario())

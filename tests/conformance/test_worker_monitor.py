@@ -29,7 +29,7 @@ async def send_heartbeats(
     info = json.dumps({"zone": zone, "beat_ms": HEARTBEAT_MS, "lease_ms": 5 * HEARTBEAT_MS})
     answers = []
     for shard in range(engine.shards):
-        request = HeartbeatRequest(name, (), info.encode(), 5 * HEARTBEAT_MS, may_join=joins)
+        request = HeartbeatRequest(name, info.encode(), 5 * HEARTBEAT_MS, may_join=joins)
         answers.append(await engine.run(heartbeat(shard, request)))
     return answers
 

@@ -196,7 +196,8 @@ def test_a_message_stays_with_its_consumer(
 def test_racing_processes_move_each_timer_once(server: Server, shard: ShardClient) -> None:
     """Over several pages. A task that has not run yet may be meant for a time of day."""
     shard.enqueue_requests(task_requests(300))
-    retried, *running = shard.claim_all(300, lease_ms=600_000)
+    retried = shard.claim_only(lease_ms=600_000)
+    running = shard.claim_all(299, claimant="ada:a", lease_ms=600_000)
     shard.finish_one(retried, "retry", delay_ms=600_000)
     delayed = shard.enqueue(delay=300)
     step(server, -HOUR_S)
@@ -208,6 +209,7 @@ def test_racing_processes_move_each_timer_once(server: Server, shard: ShardClien
         list(pool.map(shard.run, [move_timers(0, detector.clock.steps[0])] * 8))
 
     assert all(5 < minutes_left(shard, "lease", claim.key) < 15 for claim in running)
+    assert 5 < minutes_left(shard, "worker-leases", WORKER) < 15
     assert 5 < minutes_left(shard, "due", retried.id) < 15
     assert minutes_left(shard, "due", delayed) > 60
 
@@ -317,6 +319,5 @@ def test_a_fleet_tells_the_dead_from_the_living_across_a_step(
         log = "".join(process.log() for process in (survivor, *leaders))
         assert len(started(kept)) == 6
         assert "the clock of Redis has stepped" in log
-        assert "was declared dead" not in log
         assert log.count("worker-dead") == has_leader
         assert client.fleet.data_losses() == []

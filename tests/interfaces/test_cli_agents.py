@@ -24,7 +24,7 @@ def host_agents(client: Client, worker: str, *agents: str) -> None:
     """Register a worker that hosts agents."""
     info = {"worker": worker, "zone": "rack-1", "slots": 4, "running": 1}
     info["agents"] = [{"name": name, "role": "", "tasks": []} for name in agents]
-    client.engine.run(heartbeat(0, HeartbeatRequest(worker, (), json.dumps(info).encode())))
+    client.engine.run(heartbeat(0, HeartbeatRequest(worker, json.dumps(info).encode())))
     profiles = {name: make_profile(name, persona="You serve.") for name in agents}
     client.engine.run(calls.set_hosted_agents(worker, profiles))
 

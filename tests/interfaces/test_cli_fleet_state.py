@@ -23,7 +23,7 @@ INFO = {"zone": "rack-1", "beat_ms": 2000, "lease_ms": 10_000, "incarnation": 3}
 
 def add_worker(client: Client, name: str, **facts: object) -> None:
     """Add a worker with a recent heartbeat."""
-    client.engine.run(heartbeat(0, HeartbeatRequest(name, (), json.dumps(INFO | facts).encode())))
+    client.engine.run(heartbeat(0, HeartbeatRequest(name, json.dumps(INFO | facts).encode())))
 
 
 def test_status(shell: Shell, client: Client) -> None:

@@ -172,13 +172,15 @@ class ShardClient:
         return held.id
 
     def heartbeat(
-        self, *held: Claim, worker: str = WORKER, lease_ms: int = 60_000, info: bytes = b"{}"
+        self, *, worker: str = WORKER, lease_ms: int = 60_000, info: bytes = b"{}"
     ) -> beating.HeartbeatReply:
         """Send a heartbeat."""
-        members = tuple(each.key for each in held)
-        return self.engine.run(
-            beating.heartbeat(self.shard, beating.HeartbeatRequest(worker, members, info, lease_ms))
-        )
+        request = beating.HeartbeatRequest(worker, info, lease_ms)
+        return self.run(beating.heartbeat(self.shard, request))
+
+    def claims_of(self, worker: str = WORKER) -> set[str]:
+        """Return the keys of the claims that live under a worker's lease."""
+        return self.run(beating.list_worker_claims(self.shard, worker))
 
     def reclaim_expired(self, limit: int = 100) -> beating.ReclaimResult:
         """Take back expired claims."""
@@ -274,8 +276,13 @@ class ShardClient:
         seconds, micros = self.execute("TIME")
         return int(seconds) * 1000 + int(micros) // 1000
 
+    def expire_worker_lease(self, worker: str = WORKER) -> None:
+        """Let the lease of a worker have expired, without a silence that looks like an outage."""
+        self.execute("ZREM", self.key("workers"), worker)
+        self.execute("ZADD", self.key("worker-leases"), self.now_ms() - 1, worker)
+
     def expire_leases(self, *held: Claim, ago_ms: int = 1) -> None:
-        """Let the leases of claims have expired."""
+        """Give claims leases of their own, which have expired."""
         for each in held:
             self.execute("ZADD", self.key("lease"), self.now_ms() - ago_ms, each.key)
 

@@ -104,8 +104,7 @@ async def _split_off_notices(
     taken: set[str] = set()
     left_to_others: set[str] = set()
     for worker in await read_workers(engine):
-        # An overloaded worker will claim again soon, and more workers would only add to the load.
-        will_claim = worker.typed_info.state in {"running", "overloaded"}
+        will_claim = worker.typed_info.state == "running"
         claiming = worker.typed_info.agents if will_claim else []
         its_routes = {route for route in routes if _has_handler(route, claiming)}
         taken |= its_routes

@@ -7,12 +7,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.wording import join_names, pluralize
-from coordq.engine import keys
-from coordq.engine.schema import read_time
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
 from coordq.interfaces.text_format import format_size, format_whole_seconds, one_line
 from coordq.work.claims._sync.claim_next import active_claimants
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.calls.heartbeat import count_claims
 
 if TYPE_CHECKING:
     from coordq.interfaces.checks.inspection import Inspection
@@ -28,10 +27,9 @@ def check_claims(inspection: Inspection) -> Iterator[CheckFinding]:
     client = inspection.client
     held = expired = 0
     for shard in range(client.engine.shards):
-        lease = keys.lease(keys.root(client.namespace, shard))
-        now_ms = read_time(client.engine.execute(shard, "TIME"))
-        held += int(client.engine.execute(shard, "ZCARD", lease))
-        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", now_ms))
+        held_on_shard, expired_on_shard = client.engine.run(count_claims(shard))
+        held += held_on_shard
+        expired += expired_on_shard
     if not expired:
         message = f"{pluralize(held, 'task')} claimed, no lease has expired"
         yield finding("claims", "ok", message, held=held)

@@ -185,7 +185,7 @@ class FleetReader:
     async def _read_workers(self) -> AsyncIterator[Sample]:
         infos = [worker.typed_info for worker in await read_workers(self._engine)]
         states = Counter(info.state for info in infos)
-        for state in ("running", "draining", "stalled", "overloaded"):
+        for state in ("running", "draining", "stalled"):
             yield defined.WORKERS, (state,), states[state]
         online = {agent.name for info in infos for agent in info.agents}
         now_ms = await self._now_ms()

@@ -237,7 +237,7 @@ async def _maintain_shard(engine: AsyncEngine, shard: int, ready: ReadyRoutes) -
     It reclaims expired leases, makes due tasks ready and delivers pending updates to other shards.
     """
     if ready.has_expired_leases:
-        await engine.run(reclaim_expired(shard))
+        await reclaim_unless_recovering(engine, shard)
     if ready.has_due:
         for _ in range(DUE_PAGES_MAX):
             promoted = await engine.run(promote_due(shard))
@@ -246,6 +246,15 @@ async def _maintain_shard(engine: AsyncEngine, shard: int, ready: ReadyRoutes) -
     if engine.shards > 1:
         with suppress(RedisUnreachable):
             await flush_outboxes(engine, shard)
+
+
+async def reclaim_unless_recovering(engine: AsyncEngine, shard: int) -> None:
+    """Reclaims expired leases, unless this client has just had an outage.
+
+    Redis itself notices an outage only in a fleet with workers or a supervisor.
+    """
+    if not engine.last_outage.is_recent:
+        await engine.run(reclaim_expired(shard))
 
 
 async def _report_idle(engine: AsyncEngine, shard: int, claimant: Claimant) -> None:

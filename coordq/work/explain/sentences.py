@@ -32,7 +32,6 @@ from coordq.work.tasks.stored_waits import open_conditions
 _NAMES_SHOWN_MAX: Final = 8
 _ADVICE: Final = {
     "draining": " (shutting down: start another worker)",
-    "overloaded": " (heartbeats are slow: check the CPU of Redis and of the worker's machine)",
     "stalled": (
         " (a handler blocks the event loop: `coordq fleet workers dump-stacks NAME` logs where)"
     ),

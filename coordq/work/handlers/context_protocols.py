@@ -28,7 +28,9 @@ T = TypeVar("T")
 class PermitsProtocol(Protocol):
     """Acquires and releases permits for steps with limits. Only `ask` has to be awaited."""
 
-    async def ask(self, request: StepRequest, on_turn: Callable[[], object], /) -> StepWait | None:
+    async def ask(
+        self, claim: Claim, request: StepRequest, on_turn: Callable[[], object], /
+    ) -> StepWait | None:
         """Requests a permit, and returns None if it is granted.
 
         Otherwise it returns the reason and the estimated delay, and later calls `on_turn` when the
@@ -68,6 +70,9 @@ class ContextBackendProtocol(Protocol):
 
     def seconds_left(self, claim: Claim, /) -> float:
         """Returns the time until the run's timeout, or infinity if the run has no timeout."""
+
+    async def confirm_claim(self, claim: Claim, /) -> None:
+        """Waits for Redis if the task may have been taken over. Stops the run if it was."""
 
     async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""

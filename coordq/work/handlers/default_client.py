@@ -14,7 +14,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import coordq
-from coordq.base import features, inline, settings
+from coordq.base import features, handler_state, inline, settings
 from coordq.base.process_local import ProcessLock
 from coordq.engine.redis_url import parse
 from coordq.errors import InvalidInput, RedisUnreachable
@@ -31,10 +31,12 @@ worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
     "coordq_worker_clients", default=None
 )
 """The client provider of the worker that is running the current code, if any."""
+handler_state.inherited_variables.append(worker_clients)
 worker_options: Final[dict[str, Any]] = {}
 """The `connect` arguments for the worker's Redis. Empty outside worker processes.
 
-They are used where `worker_clients` is not set: at import time, and in a handler's own threads.
+They are used where `worker_clients` is not set: at import time, and in threads that no handler
+has started.
 """
 configured_options: Final[dict[str, str]] = {}
 """The arguments of the last call of `configure`."""
@@ -131,6 +133,7 @@ def get_client() -> Client:
         InvalidOption: Django's setting `COORDQ` is not valid.
         CoordqError: The first call can raise any error of `coordq.connect`.
     """
+    handler_state.inherit_variables()
     if provider := worker_clients.get():
         provided: Client = provider(False)  # noqa: FBT003 - as ClientProvider takes it
         return provided
@@ -169,6 +172,7 @@ async def get_async_client() -> AsyncClient:
         InvalidOption: Django's setting `COORDQ` is not valid.
         CoordqError: The first call can raise any error of `coordq.connect_async`.
     """
+    handler_state.inherit_variables()
     if provider := worker_clients.get():
         provided: AsyncClient = provider(True)  # noqa: FBT003 - as ClientProvider takes it
         return provided

@@ -74,6 +74,8 @@ class StepWait(NamedTuple):
 class Granted(NamedTuple):
     """The reply when a step may start."""
 
+    is_exclusive: bool
+    """Whether the step holds the only permit of a limit, and so was promised to run alone."""
     unset: list[str]
     """The step's limiters for which no limit is set."""
 
@@ -90,8 +92,8 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
 
     def read(reply: list[Any]) -> Granted | StepWait:
         match reply:
-            case [b"granted", *unset]:
-                return Granted([limiter.decode() for limiter in unset])
+            case [b"granted", is_exclusive, *unset]:
+                return Granted(is_exclusive == 1, [limiter.decode() for limiter in unset])
             case [b"wait", limiter, wait_ms, should_stay]:
                 return StepWait(limiter.decode(), wait_ms / 1000, should_stay == 1)
             case [b"too-large", limiter, quota]:

@@ -90,7 +90,7 @@ async def check_and_follow_clock(engine: AsyncEngine, shard: int) -> bool:
         return has_marked
     # Do not wait for replicas. If a failover loses the timer adjustment, it is simply repeated.
     with skip_replica_wait():
-        if step.step_ms < 0 and not step.only_heartbeats:
+        if step.step_ms < 0:
             await _replan_schedules(engine, shard, step)
         await engine.run(move_timers(shard, step))
     return has_marked
@@ -105,8 +105,7 @@ async def _replan_schedules(engine: AsyncEngine, shard: int, step: ClockStep) ->
 
 def move_timers(shard: int, step: ClockStep) -> Call[None]:
     """Shifts leases and timers by the size of a clock jump, and marks the jump as handled."""
-    which = "heartbeats" if step.only_heartbeats else "all"
-    return paged("engine/move_timers", shard, (step.from_ms, step.step_ms, which), lambda _: None)
+    return paged("engine/move_timers", shard, (step.from_ms, step.step_ms), lambda _: None)
 
 
 async def add_last_marks(engine: AsyncEngine) -> None:

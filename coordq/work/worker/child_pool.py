@@ -129,8 +129,8 @@ class ChildPool:
         self._deaths = [0] * self.settings.processes
         """For each child index, the number of consecutive deaths within `STABLE_S` of starting."""
         self._consumer_numbers = [0] * self.settings.processes
-        self._confirmed = [(0, 0)] * self.engine.shards
-        """The last arguments of `confirm` for each shard, which a new child needs too."""
+        self._confirmed = [0.0] * self.engine.shards
+        """The last time passed to `confirm` for each shard, which a new child needs too."""
         self._background = BackgroundTasks(self.on_failure)
         self._restarts = BackgroundTasks(self.on_failure)
         self.children: list[ChildProcess] = []
@@ -174,8 +174,8 @@ class ChildPool:
             return
         rows = 3 * self.settings.concurrency + SPARE_ROWS
         claim_table = SharedClaimTable.create(rows=rows, shards=self.engine.shards)
-        for shard, (moment_ns, claim_until_ns) in enumerate(self._confirmed):
-            claim_table.confirm(shard, moment_ns, claim_until_ns)
+        for shard, sent_at in enumerate(self._confirmed):
+            claim_table.confirm(shard, sent_at)
         claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
         claim_table.put(CounterField.SUSPECT_FILE, self._suspect_file)
         child = await self.spawn(
@@ -461,11 +461,20 @@ class ChildPool:
         for turn, child in enumerate(self.children):
             asyncio.get_running_loop().call_later(turn * DUMP_TURN_S, _dump, child)
 
-    def confirm(self, shard: int, moment_ns: int, claim_until_ns: int) -> None:
+    def confirm(self, shard: int, sent_at: float) -> None:
         """Tells all children that a shard answered a heartbeat. See `SharedClaimTable.confirm`."""
-        self._confirmed[shard] = (moment_ns, claim_until_ns)
+        self._confirmed[shard] = sent_at
         for child in self.children:
-            child.claim_table.confirm(shard, moment_ns, claim_until_ns)
+            child.claim_table.confirm(shard, sent_at)
+
+    def claims(self, shard: int) -> dict[str, tuple[ChildProcess, ClaimRecord]]:
+        """Returns the children's claims on a shard, each with its child, by claim key."""
+        return {
+            claim.member: (child, claim)
+            for child in self.children
+            for claim in child.claims()
+            if shard_of(claim.member) == shard
+        }
 
     async def wait_until_released(self, timeout_s: float) -> None:
         """Waits until the claims of dead children are released, at most `timeout_s`."""

@@ -170,6 +170,11 @@ class WorkerSettings:
         return round(self.lease_s * 1000)
 
     @property
+    def safe_silence_s(self) -> float:
+        """How long heartbeats may go unanswered before the lease is about to end."""
+        return self.lease_s - self.beat_s
+
+    @property
     def beat_ms(self) -> int:
         """The time between heartbeats in milliseconds."""
         return round(self.beat_s * 1000)

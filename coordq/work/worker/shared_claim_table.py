@@ -2,16 +2,16 @@
 
 The table is a small anonymous file that the parent and one child both map. The child writes each
 claim into a row before the handler starts, and clears the row when Redis has acknowledged the
-outcome. The parent can therefore renew the leases of a blocked child, and release the claims of a
-dead one.
+outcome. The parent therefore knows the claims of a blocked child, and can release those of a dead
+one.
 
 The file has three parts:
 
 1. The header consists of 64-bit words. It holds the fields in `CounterField`, the histograms and
    the per-agent counters.
-2. Each shard has three timestamps, in monotonic nanoseconds: when the parent sent the last
-   heartbeat that the shard answered, when the visibility timeouts of the child's messages were last
-   extended, and until when a busy child may claim more tasks.
+2. Each shard has two timestamps, in monotonic nanoseconds: when the parent sent the last heartbeat
+   that the shard answered, and when the visibility timeouts of the child's messages were last
+   extended.
 3. Each claim has a 64-byte row. It holds a checksum, the deadline, the `ClaimPhase`, the length of
    the claim key, and the key itself ("id|fence").
 
@@ -54,7 +54,7 @@ AGENT_ROWS: Final = 32
 ROW_WORDS: Final = 4
 """The number of counters per agent: succeeded, failed, total milliseconds and running."""
 
-_MAGIC: Final = 0xC0_04_D9_02
+_MAGIC: Final = 0xC0_04_D9_03
 """Increase this when the layout changes, so that a child rejects the table of an older parent."""
 _WORD_BYTES: Final = 8
 _COUNTERS: Final = 16
@@ -169,7 +169,7 @@ class SharedClaimTable:
         self.shards: int = self._words[CounterField.SHARDS]
         self._rows_at = _rows_at(self.shards)
         self._decoded: dict[int, tuple[bytes, ClaimRecord | None]] = {}
-        """The last content of each row, since every heartbeat reads thousands of unchanged rows."""
+        """The last content of each row, since each comparison reads thousands of unchanged rows."""
 
     @classmethod
     def create(cls, *, rows: int, shards: int) -> SharedClaimTable:
@@ -207,27 +207,13 @@ class SharedClaimTable:
         offset = _AGENT_ROWS_AT + row * ROW_WORDS
         self._words[offset : offset + ROW_WORDS] = memoryview(array("Q", counts))
 
-    def confirmed_ns(self, shard: int) -> int:
-        """Returns when the parent sent the last heartbeat that a shard answered; 0 for never."""
-        return self._words[_HEAD_WORDS + shard]
-
     def unconfirmed_s(self, shard: int) -> float:
         """Returns for how many seconds the parent has had no answer from a shard."""
-        return clock.monotonic() - self.confirmed_ns(shard) / 1e9
+        return clock.monotonic() - self._words[_HEAD_WORDS + shard] / 1e9
 
-    def confirm(self, shard: int, moment_ns: int, claim_until_ns: int) -> None:
-        """Records that a shard has answered the parent's heartbeat, sent at `moment_ns`.
-
-        Args:
-            claim_until_ns: When the answer to the next heartbeat will be late; 0 if this one was.
-        """
-        self._words[_HEAD_WORDS + shard] = moment_ns
-        self._words[_HEAD_WORDS + 2 * self.shards + shard] = claim_until_ns
-
-    def is_heartbeat_slow(self, shard: int) -> bool:
-        """Returns whether a shard was late in answering the last heartbeat, or is late now."""
-        claim_until_ns = self._words[_HEAD_WORDS + 2 * self.shards + shard]
-        return clock.monotonic() > claim_until_ns / 1e9
+    def confirm(self, shard: int, sent_at: float) -> None:
+        """Records that a shard has answered a heartbeat that was sent at this monotonic time."""
+        self._words[_HEAD_WORDS + shard] = int(sent_at * 1e9)
 
     def extended_s(self, shard: int) -> float:
         """Returns when the visibility timeouts of the child's messages were last extended.
@@ -312,7 +298,7 @@ def _decode(row: int, raw: bytes) -> ClaimRecord | None:
 
 def _rows_at(shards: int) -> int:
     """Returns the first row's offset: the header size, rounded up to a multiple of ROW_SIZE."""
-    words = _HEAD_WORDS + 3 * shards
+    words = _HEAD_WORDS + 2 * shards
     return math.ceil(words * _WORD_BYTES / ROW_SIZE) * ROW_SIZE
 
 

@@ -1,13 +1,14 @@
 """Detects child processes whose event loop is blocked.
 
-The parent keeps renewing the leases of a blocked child, so that its tasks are not started twice.
+A blocked child keeps its claims, so that its tasks are not started twice.
 
 Each child's event loop regularly writes the time, its *tick*, into the shared claim table. If the
 tick is too old, the parent reports the child as *stalled*. It kills a blocked child in three cases:
 
 - The child stays stalled, and `stall_policy` is "kill".
 - The child is stalled during a shutdown, so it cannot read the command to drain.
-- A handler is past its timeout. Nothing else can stop that handler.
+- A handler is past its timeout. Nothing else can stop that handler. This does not apply during an
+  outage of Redis, since a blocking call such as `delay` may be waiting for Redis.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Final
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
+from coordq.engine.wire import REPLY_TIMEOUT_S
 from coordq.work.worker.child_pool import ChildPool
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.settings import WorkerSettings
@@ -36,11 +38,23 @@ OnStall = Callable[[ChildProcess, float], None]
 
 
 class StallDetector:
-    """Reports or kills children whose event loop has stopped running."""
+    """Reports or kills children whose event loop has stopped running.
+
+    Args:
+        silent_s: Returns for how long Redis has not answered the heartbeats.
+    """
 
     def __init__(
-        self, settings: WorkerSettings, *, child_pool: ChildPool, on_stall: OnStall
+        self,
+        settings: WorkerSettings,
+        *,
+        child_pool: ChildPool,
+        on_stall: OnStall,
+        silent_s: Callable[[], float],
     ) -> None:
+        self._silent_s = silent_s
+        self._outage_until = 0.0
+        """Until when a child may still be waiting for Redis, in monotonic seconds."""
         self._settings = settings
         self._child_pool = child_pool
         self._on_stall = on_stall
@@ -52,6 +66,8 @@ class StallDetector:
         while True:
             await asyncio.sleep(self._period_s)
             now = clock.monotonic()
+            if self._silent_s() > self._settings.beat_s + CHECK_MAX_S:
+                self._outage_until = now + REPLY_TIMEOUT_S
             # Skip the check after this process was itself suspended, since every child would look
             # stalled.
             if now - last < self._period_s + CHECK_MAX_S:
@@ -72,7 +88,7 @@ class StallDetector:
         is_killed_by_policy = age_s > limit_s * 2 and self._settings.stall_policy == "kill"
         if is_killed_by_policy or self._holds_up_shutdown(child):
             _kill(child, "its loop is blocked")
-        elif age_s > BLOCKED_S:
+        elif age_s > BLOCKED_S and clock.monotonic() > self._outage_until:
             self._kill_if_overdue(child)
 
     def _holds_up_shutdown(self, child: ChildProcess) -> bool:

@@ -243,7 +243,12 @@ class Worker:
         self._loops.start(self._schedules.run())
         self._watch_schedules()
         self._loops.start(self._totals.run(settings.beat_s))
-        detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
+        detector = StallDetector(
+            settings,
+            child_pool=self._child_pool,
+            on_stall=self._record_stall,
+            silent_s=self._heartbeat.silent_s,
+        )
         self._loops.start(detector.run())
         if settings.reload:
             self._loops.start(reload.watch(settings.targets, self._files, self._on_reload))
@@ -251,8 +256,7 @@ class Worker:
         _log.info("started: pid %d, %s, Redis %s", os.getpid(), children, self._engine.address)
 
     def _on_new_time(self, offset_ms: int) -> None:
-        # Redis's clock has jumped. Send a full heartbeat now, which reads the new time. The lighter
-        # keep-alives rely on an estimate of that clock (see `heartbeat.py`).
+        # Redis's clock has jumped, so renew the lease with the new time.
         self._heartbeat.beat_now()
         for child in self._child_pool.children:
             child.send({"do": "clock", "offset_ms": offset_ms})
@@ -612,8 +616,6 @@ class Worker:
             return "draining"
         if any(child.stalled for child in self._child_pool.children):
             return "stalled"
-        if self._heartbeat.is_overloaded:
-            return "overloaded"
         return "running"
 
     def _info(self) -> WorkerInfo:

@@ -10,6 +10,7 @@ reserved for. See bus/lib/listener_delivery.
 --- @include bus/lib/receiver
 --- @include bus/lib/pending_entry
 --- @include durability/lib/last_stall
+--- @include lib/outage
 local NOTES_MS = 7 * 86400 * 1000
 
 local function write_note(group, member, note)
@@ -47,13 +48,21 @@ local function count_crash(note, deliveries, deliveries_max)
   return math.max(0, math.min(deliveries, deliveries_max - 1))
 end
 
--- Consumers cannot extend their visibility timeouts while Redis is stalled, so they get a grace
--- period afterwards. Returns the time at which that period ends. It lasts one visibility timeout,
--- clamped to 5 to 30 seconds, so that recurring stalls cannot postpone a redelivery indefinitely.
-local function end_of_stall_grace(settings)
+local outage_grace_ends_ms -- read once for each call, and only if a message is due
+
+-- Consumers cannot extend their visibility timeouts while Redis is stalled or away, so they get a
+-- grace period afterwards. Returns the time at which that period ends. After a stall it lasts one
+-- visibility timeout, clamped to 5 to 30 seconds, so that recurring stalls cannot postpone a
+-- redelivery indefinitely.
+local function end_of_grace(settings)
   local GRACE_MIN_MS = 5000
   local GRACE_MAX_MS = 30000
-  return last_stall_ms() + math.max(GRACE_MIN_MS, math.min(settings.visibility, GRACE_MAX_MS))
+  if not outage_grace_ends_ms then
+    detect_outage()
+    outage_grace_ends_ms = now + redis.call('PTTL', KEYS[1] .. 'reclaim-grace')
+  end
+  local after_stall_ms = math.max(GRACE_MIN_MS, math.min(settings.visibility, GRACE_MAX_MS))
+  return math.max(last_stall_ms() + after_stall_ms, outage_grace_ends_ms)
 end
 
 -- Postpones a due redelivery and returns true in either of these cases:
@@ -64,7 +73,7 @@ local function postpone(route_limits, group, settings, member, holder, note)
   local DEFERRED_MS = 10000
   local moment = 0
   if holder ~= CONSUMER.NOBODY then
-    moment = math.max(extended_until(holder, settings), end_of_stall_grace(settings))
+    moment = math.max(extended_until(holder, settings), end_of_grace(settings))
   elseif
     note.route ~= ''
     and string.find(route_limits, ' ' .. note.route .. ' ', 1, true)

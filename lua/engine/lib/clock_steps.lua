@@ -16,17 +16,6 @@ This library uses these fields of HASH marks:server:
 ]]
 --- @include lib/clock
 --- @include lib/clock_gap
--- Returns whether a worker's heartbeat is in the future after Redis's clock jumped back. This can
--- recur after the timers were corrected, because some heartbeats compute their timestamp from an
--- earlier reading of Redis's clock.
-local function has_heartbeats_ahead(stored)
-  local WATCHED_MS = 120000
-  local has_stepped_back = (tonumber(stored.step_ms) or 0) < 0
-  local is_recent = now - (tonumber(stored.resumed) or 0) <= WATCHED_MS
-  if not (has_stepped_back and is_recent) then return false end
-  return redis.call('ZCOUNT', KEYS[1] .. 'workers', now + CLOCK.STEP_MIN_MS, '+inf') > 0
-end
-
 -- Returns whether Redis's clock has jumped forward. That requires two things:
 -- 1. Redis's clock has outrun the caller's monotonic clock, by `ahead_ms`.
 -- 2. Redis recently recorded a gap of at least about that length between two checks.
@@ -58,8 +47,6 @@ local function find_clock_step(stored, store, ahead_ms)
     status = 'new'
   elseif stored.step_pending == '1' then
     status = 'pending'
-  elseif has_heartbeats_ahead(stored) then
-    status = 'heartbeats'
   else
     return false
   end

@@ -150,6 +150,7 @@ local function get_admission()
           redis.call('ZADD', permits_key, string.format('%.0f', created_ms), task.id)
           holds = true
         end
+        if limit.concurrency == 1 then add_flag(task, FLAG.EXCLUSIVE) end
         if must_pay and pay(task, limiter, limit) then has_paid = true end
         -- Waiting steps may have yielded to this task, so check them again.
         if has_steps[limiter] then limits.wake_at(limiter, now) end

@@ -652,7 +652,7 @@ local function get_limits()
       if has_flag(task, FLAG.REPORTED_SPENDING) then refund(task, limits.cost_of(task)) end
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
-    remove_flag(task, FLAG.HOLDS_PERMITS)
+    remove_flag(task, '[' .. FLAG.HOLDS_PERMITS .. FLAG.EXCLUSIVE .. ']')
     if not keep_paid then remove_flag(task, FLAG.PAID_LIMITS) end
     if not held then return end
     if not limits.is_shard_0 then

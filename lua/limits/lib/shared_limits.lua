@@ -389,7 +389,8 @@ local function make_shared_limits(limits, internals)
     for _, limiter in ipairs(shared.limiters_to_ask(task)) do
       let_next_ask(limiter, 2)
     end
-    for flag in string.gmatch(flags, '[' .. FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS .. ']') do
+    local GRANTED = FLAG.HOLDS_PERMITS .. FLAG.EXCLUSIVE .. FLAG.PAID_LIMITS
+    for flag in string.gmatch(flags, '[' .. GRANTED .. ']') do
       add_flag(task, flag)
     end
   end

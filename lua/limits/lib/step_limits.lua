@@ -409,11 +409,13 @@ local function make_step_limits(limits, internals)
   end
 
   local function granted(request)
-    local answer = { 'granted' }
+    local is_exclusive, unset = false, {}
     for _, need in ipairs(request.needs) do
-      if not limits.get(need.limiter) then answer[#answer + 1] = need.limiter end
+      local limit = limits.get(need.limiter)
+      if not limit then unset[#unset + 1] = need.limiter end
+      is_exclusive = is_exclusive or (limit and limit.concurrency == 1 and need.needs_permit)
     end
-    return answer
+    return { 'granted', is_exclusive and 1 or 0, unpack(unset) }
   end
 
   -- Gives a step its permit, or lets it wait. See limits/start_step for the request and the reply.

@@ -8,6 +8,7 @@ STRING claimant:<name> stores the nonce and the claims of a caller's latest batc
 lost, the caller retries with the same nonce and gets the same tasks.
 ]]
 --- @include lib/clock
+--- @include tasks/lib/worker_lease
 local function next_fence()
   -- Use pcall, because an error here would lose any tasks that were already popped from their ready
   -- lists.
@@ -17,19 +18,26 @@ local function next_fence()
   return math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
 end
 
--- Stores a lease for each claim ("id|fence") in `members`. The claims must have consecutive fencing
--- tokens, starting at `first`.
+-- Stores the claims ("id|fence") in `members`, under their worker's lease or each with its own. The
+-- claims must have consecutive fencing tokens, starting at `first`.
 local function write_leases(members, first, claimant, nonce, lease_ms)
   local key = KEYS[1] .. 'lease'
-  local expiry = string.format('%d', now + lease_ms)
+  local score = string.format('%d', now + lease_ms)
+  local worker = string.match(claimant, '^([^/:]+)/%d[^:]*:') -- "<worker>/<child>:<loop>"
+  if worker then
+    -- The worker normally has a lease. But this call may arrive after that lease was reclaimed, and
+    -- without one the new claims would never expire.
+    redis.call('ZADD', KEYS[1] .. 'worker-leases', 'NX', score, worker)
+    score = worker_score(worker)
+  end
   local leases = {}
   -- For a larger batch, make Redis use the faster skip list encoding for this ZSET, by briefly
   -- adding a long member. Redis would otherwise store a small ZSET as a listpack, which it searches
   -- linearly.
   local long_member = #members >= 8 and string.rep('-', 65)
-  if long_member then redis.call('ZADD', key, expiry, long_member) end
+  if long_member then redis.call('ZADD', key, score, long_member) end
   for i, member in ipairs(members) do
-    leases[2 * i - 1], leases[2 * i] = expiry, member
+    leases[2 * i - 1], leases[2 * i] = score, member
   end
   redis.call('ZADD', key, unpack(leases))
   if long_member then redis.call('ZREM', key, long_member) end

@@ -183,7 +183,7 @@ async def _add_fleet(client: coordq.AsyncClient, amount: int) -> None:
         info = (await client.workers.list())[0].info | {"beat_ms": 1000 * HOUR_S}
     for name in (f"member-{index}" for index in range(amount)):
         text = json.dumps(info | {"worker": name, "lease_ms": 5000 * HOUR_S}).encode()
-        await client.engine.run(heartbeat(0, HeartbeatRequest(name, (), text, 5000 * HOUR_S)))
+        await client.engine.run(heartbeat(0, HeartbeatRequest(name, text, 5000 * HOUR_S)))
         await client.engine.run(set_hosted_agents(name, {f"of-{name}": AgentProfile()}))
         await client.agents.register(name, ttl=HOUR_S, role="member")
         await client.schedules.add(name, "other", every=24 * HOUR_S)

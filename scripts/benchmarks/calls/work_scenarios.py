@@ -327,8 +327,10 @@ async def limited_steps(run: ScenarioRun) -> None:
 async def lost_workers(run: ScenarioRun) -> None:
     """Claims of workers that stop or die."""
     claims = await run.claim(me := f"{run.name}/0.0:a")
-    request = heartbeat.HeartbeatRequest(run.name, tuple(claim.key for claim in claims), b"{}")
-    await run.call(heartbeat.heartbeat(0, request))
+    await run.call(heartbeat.heartbeat(0, heartbeat.HeartbeatRequest(run.name, b"{}")))
+    await run.call(heartbeat.list_worker_claims(0, run.name))
+    await run.call(heartbeat.count_claims(0))
+    await run.call(heartbeat.watch_leases(0))
     await run.call(get_suspicion(claims[0].id))
     await run.call(start_suspect(claims[0].key))
     await run.call(held.end_hold(claims[0].key))

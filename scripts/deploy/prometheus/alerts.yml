@@ -246,7 +246,7 @@ groups:
 
       - alert: CoordqNoWorkers
         expr: |-
-          max by (namespace) (coordq_workers{state=~"running|overloaded"}) == 0
+          max by (namespace) (coordq_workers{state="running"}) == 0
             and max by (namespace) (coordq_tasks{state="ready"}) > 0
         for: 2m
         labels: { severity: critical }

@@ -287,8 +287,7 @@ tests:
     input_series:
       - { series: 'coordq_workers{namespace="bad",state="running"}', values: 0x10 }
       - { series: 'coordq_workers{namespace="good",state="running"}', values: 0x10 }
-      - { series: 'coordq_workers{namespace="busy",state="running"}', values: 0x10 }
-      - { series: 'coordq_workers{namespace="busy",state="overloaded"}', values: 2x10 }
+      - { series: 'coordq_workers{namespace="busy",state="running"}', values: 2x10 }
       - { series: 'coordq_tasks{namespace="busy",queue="mail",state="ready"}', values: 1x10 }
       - { series: 'coordq_tasks{namespace="bad",queue="mail",state="ready"}', values: 1x10 }
       - { series: 'coordq_tasks{namespace="good",queue="mail",state="ready"}', values: 0x10 }

@@ -170,8 +170,8 @@ def extend_visibility(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.publish("t.x", 1)
     given = bus.receive("g").entries
 
-    def check(held: Any) -> None:
-        assert held == 1
+    def check(lost: Any) -> None:
+        assert lost == []
         assert bus.receive("g", consumer="r2").entries == ()
 
     return hold(0, "r1", given), check

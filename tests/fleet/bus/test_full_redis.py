@@ -60,7 +60,7 @@ def test_messages_can_be_received_and_settled(bus: BusShard) -> None:
     assert [each.message().body for each in given] == list(range(6))
 
     bus.ack(given[0])
-    assert bus.run(extend_visibility(0, "r1", given[1:2])) == 1
+    assert bus.run(extend_visibility(0, "r1", given[1:2])) == []
     bus.settle("n", given[2], delay_ms=0)
     bus.settle("d", given[3], reason="bad")
 

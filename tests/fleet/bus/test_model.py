@@ -197,7 +197,7 @@ class Bus(RuleBasedStateMachine):
         consumer, given, body = self.given[number % len(self.given)]
         message = self.model.groups[given.group].find(body)
         mine = message is not None and message.holder == consumer
-        assert self.bus.run(extend_visibility(0, consumer, [given])) == int(mine)
+        assert self.bus.run(extend_visibility(0, consumer, [given])) == ([] if mine else [given])
         if message is not None and mine:
             message.due = False
 

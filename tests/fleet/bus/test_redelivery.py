@@ -93,13 +93,13 @@ def test_an_extended_message_is_not_redelivered(bus: BusShard) -> None:
     bus.publish("t.x", 1)
     (given,) = bus.receive("g").entries
     bus.pass_time(400_000)
-    assert bus.run(extend_visibility(0, "r1", [given])) == 1
+    assert bus.run(extend_visibility(0, "r1", [given])) == []
     bus.pass_time(400_000)
     assert bus.receive("g", consumer="r2").entries == ()
     bus.pass_time(200_000)
 
     assert [each.attempt for each in bus.receive("g", consumer="r2").entries] == [2]
-    assert bus.run(extend_visibility(0, "r1", [given])) == 0
+    assert bus.run(extend_visibility(0, "r1", [given])) == [given]
 
 
 def test_a_restarted_consumer_receives_its_messages_at_once(bus: BusShard) -> None:
@@ -269,7 +269,7 @@ def test_the_messages_of_a_deleted_group_cannot_be_kept_or_settled(bus: BusShard
     held = bus.receive("g").entries
     bus.run(unsubscribe(0, "g"))
 
-    assert bus.run(extend_visibility(0, "r1", held)) == 0
+    assert bus.run(extend_visibility(0, "r1", held)) == list(held)
     assert bus.run(start_deliveries(0, "r1", held)) == [0]
     bus.settle(SETTLEMENT.DEAD_LETTER, *held)
     assert bus.dead_letters() == []

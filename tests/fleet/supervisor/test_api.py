@@ -53,7 +53,7 @@ def add_worker(shard: ShardClient, name: str, *, silent_ms: int = 0, **facts: An
     """Registers a worker whose last heartbeat was `silent_ms` ago."""
     info = {"zone": "a", "beat_ms": HEARTBEAT_MS, "lease_ms": LEASE_MS, "incarnation": 1}
     text = json.dumps(info | facts).encode()
-    shard.run(heartbeat(0, HeartbeatRequest(name, (), text, LEASE_MS)))
+    shard.run(heartbeat(0, HeartbeatRequest(name, text, LEASE_MS)))
     shard.execute("ZADD", shard.key("workers"), shard.now_ms() - silent_ms, name)
 
 

@@ -81,11 +81,11 @@ def test_running_tasks_go_on(shard: ShardClient) -> None:
     done, given_back, unwanted = shard.claim(3).claims
     make_read_only(shard)
 
-    assert shard.heartbeat(done, given_back, unwanted).lost == ()
+    assert shard.heartbeat().held == 3
     assert shard.finish_one(done) == "ok"
     assert shard.release(given_back) == 1
     shard.cancel(unwanted.id)
-    assert shard.heartbeat(unwanted).cancelled == (unwanted.key,)
+    assert shard.heartbeat().cancelled == {unwanted.key}
     assert shard.finish_one(unwanted, "cancelled") == "ok"
     assert [shard.state(one) for one in ids] == ["succeeded", "ready", "cancelled", "ready"]
 

@@ -75,7 +75,7 @@ def stepped(
             )
             table = SharedClaimTable.create(rows=1, shards=1)
             stack.callback(table.close)
-            table.confirm(0, 2**63, 2**63)  # its heartbeats are never late
+            table.confirm(0, 2**33)  # its heartbeats are never late
             name = f"{worker.name}/0.0"
             worker.claims = JobClaims(engine, table, name=name, lease_ms=600_000, attempts=attempts)
             stack.callback(worker.claims.close)

@@ -261,6 +261,25 @@ def test_a_job_outlives_a_restart_of_redis(
         assert result_of(queue.enqueue("jobs.add", 1, 2)) == 3
 
 
+def test_an_outage_longer_than_a_lease_repeats_no_job(
+    new_worker: NewWorker, new_server: Callable[..., Server]
+) -> None:
+    """Nobody else could take the job, so its horse is left alone."""
+    server = new_server(appendonly="yes", appendfsync="always")
+    with redis.Redis.from_url(server.url) as connection:
+        new_worker(*FAST_LEASE, url=server.url)
+        job = Queue(connection=connection).enqueue("jobs.gated")
+        wait_at_gate(job)
+
+        server.kill9()
+        killed = time.monotonic()
+        wait_until(lambda: time.monotonic() > killed + 4, what="the end of the lease")
+        server.restart()
+        connection.set("gate", 1)
+
+        assert result_of(job) == 1
+
+
 def test_a_long_outage_of_all_workers_fails_no_job(new_worker: NewWorker, queue: Queue) -> None:
     """The first worker that starts would clean RQ's started registry."""
     worker = new_worker(*FAST_LEASE)

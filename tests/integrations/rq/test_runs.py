@@ -179,7 +179,7 @@ def test_nothing_is_taken_while_paused_suspended_or_cut_off(
 
     resume(queue.connection)
     table = worker.claims.claim_table
-    table.confirm(0, 0, 0)
+    table.confirm(0, 0)
     cut_off = JobClaims(client.engine, table, name="cut-off/0.0", lease_ms=1000, attempts=1)
     with closing(cut_off):
         worker.claims = cut_off

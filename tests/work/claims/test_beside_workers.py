@@ -83,10 +83,13 @@ def test_why_names_the_agents_that_would_take_a_task(client: Client) -> None:
 def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:
     """All leases have expired then, and a waiting claim may reach Redis before any heartbeat."""
     held = claim_as_worker(client)
-    client.engine.execute(0, "ZADD", keys.lease(root(client)), 1, held.key)
+    (worker,) = client.engine.execute(0, "ZRANGE", keys.worker_leases(root(client)), 0, -1)
+    client.engine.execute(0, "ZADD", keys.workers(root(client)), 1, worker)
+    client.engine.execute(0, "ZADD", keys.worker_leases(root(client)), 10_001, worker)
 
     assert client.tasks.claim(me="ada") is None
-    client.engine.execute(0, "PEXPIRE", lua_key(root(client), "expired-lease-seen"), 600_000)
+    assert client.tasks.get(held.id).state == "running"
+    client.engine.execute(0, "DEL", lua_key(root(client), "reclaim-grace"))
     assert client.tasks.claim(me="ada") is None  # it goes to the next worker
     assert client.tasks.get(held.id).state == "ready"
 

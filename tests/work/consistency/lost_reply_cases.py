@@ -173,14 +173,48 @@ for _kind in finish.LETTERS:
 def heartbeat(shard: ShardClient) -> tuple[Call[Any], Check]:
     """A second heartbeat has the same effect."""
     shard.enqueue()
-    held = shard.claim_only()
+    shard.claim_only()
 
     def check(beaten: Any) -> None:
-        assert (beaten.known, beaten.lost) == (True, ())
+        assert (beaten.known, beaten.held) == (True, 1)
 
-    return work_heartbeat.heartbeat(
-        0, work_heartbeat.HeartbeatRequest("w1", (held.key,), b"{}")
-    ), check
+    return work_heartbeat.heartbeat(0, work_heartbeat.HeartbeatRequest("w1", b"{}")), check
+
+
+@case
+def list_worker_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.enqueue()
+    held = shard.claim_only()
+
+    def check(claims: set[str]) -> None:
+        assert claims == {held.key}
+
+    return work_heartbeat.list_worker_claims(0, "w1"), check
+
+
+@case
+def count_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.enqueue()
+    shard.claim_only()
+
+    def check(counts: list[int]) -> None:
+        assert counts == [1, 0]
+
+    return work_heartbeat.count_claims(0), check
+
+
+@case
+def watch_leases(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A second call has the same effect."""
+    shard.enqueue()
+    shard.claim_only()
+
+    def check(expires_in_ms: int) -> None:
+        assert expires_in_ms > 0
+
+    return work_heartbeat.watch_leases(0), check
 
 
 @case
@@ -548,7 +582,7 @@ def check_data_loss(shard: ShardClient) -> tuple[Call[Any], Check]:
 def move_timers(shard: ShardClient) -> tuple[Call[Any], Check]:
     """A lease moves once."""
     shard.enqueue()
-    claim = shard.claim_only()
+    claim = shard.claim_only(claimant="ada:a")
     expiry_ms = int(shard.execute("ZSCORE", shard.key("lease"), claim.key))
     shard.execute("HSET", shard.key("marks:server"), "step_from", expiry_ms, "step_pending", 1)
 

@@ -216,17 +216,14 @@ class QueueMachine(ModelMachine):
     @rule()
     def beat(self) -> None:
         """Send a heartbeat, and check lost and cancelled claims."""
-        recent = self.held[-20:]
-        beaten = self.shard.heartbeat(*recent)
+        reply = self.shard.heartbeat()
         running = {
             f"{each.order.id}|{each.fence}": each
             for each in self.tasks.values()
             if each.state is TaskState.RUNNING
         }
-        members = [each.key for each in recent]
-        assert list(beaten.lost) == [each for each in members if each not in running]
-        called_off = [each for each in members if each in running and running[each].asked]
-        assert list(beaten.cancelled) == called_off
+        assert (reply.held, self.shard.claims_of()) == (len(running), set(running))
+        assert reply.cancelled == {key for key, each in running.items() if each.asked}
 
     @rule(number=any_of, crash=st.sampled_from(("reclaim", "crash", "lone-crash", "shutdown")))
     def lose(self, number: int, crash: str) -> None:

@@ -144,7 +144,7 @@ def _mistreat(
     if fate == "cancel":
         shard.cancel(held.id)
     if fate == "beat":
-        shard.heartbeat(held, worker=held.key[-3:])
+        shard.heartbeat(worker=held.key[-3:])
     kind = "retry" if fate == "retry" and held.attempt < 3 else "succeeded"
     status = shard.finish_one(held, kind)
     if status == "ok":

@@ -254,7 +254,7 @@ def test_cancel_oldest_replaces_the_earlier_run(
     third = schedule_client.fire().detail
 
     assert shard.task(second).cancel_requested
-    assert shard.heartbeat(held).cancelled == (held.key,)
+    assert shard.heartbeat().cancelled == {held.key}
     assert shard.state(third) == "ready"
     assert (shard.task(first).error or {})["message"] == "the next run of schedule s is due"
 

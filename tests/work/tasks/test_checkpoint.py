@@ -124,11 +124,11 @@ def test_a_cancel_of_a_task_with_a_checkpoint_reaches_its_worker(shard: ShardCli
     shard.enqueue()
     held = shard.claim_only()
     shard.run(checkpoint(held.key, STATE))
-    assert shard.heartbeat(held).cancelled == ()
+    assert not shard.heartbeat().cancelled
 
     shard.cancel(held.id)
 
-    assert shard.heartbeat(held).cancelled == (held.key,)
+    assert shard.heartbeat().cancelled == {held.key}
     assert shard.task(held.id).cancel_requested
     shard.run(checkpoint(held.key, STATE))
     assert shard.finish_one(held, "cancelled") == "ok"

@@ -137,7 +137,7 @@ def test_a_total_timeout_asks_the_worker_to_stop(shard: ShardClient) -> None:
 
     assert shard.state(task_id) == "running"
     assert b'"reason":"deadline"' in shard.execute("LPOP", shard.key("inbox:w1"))
-    assert shard.heartbeat(claim).cancelled == (claim.key,)
+    assert shard.heartbeat().cancelled == {claim.key}
 
 
 @pytest.mark.parametrize("kind", ["cancelled", "retry", "snooze", "release"])
@@ -174,11 +174,11 @@ def test_a_retried_task_has_no_old_deadline(shard: ShardClient) -> None:
     shard.requeue(task_id)
 
     glance = shard.details(task_id)
-    again = shard.claim_only()
+    shard.claim_only()
 
     assert 25_000 < (glance.expires_in_ms or 0) <= 50_000
     assert 75_000 < (glance.total_left_ms or 0) <= 100_000
-    assert shard.heartbeat(again).cancelled == ()
+    assert not shard.heartbeat().cancelled
 
 
 def test_an_earlier_due_time_wakes_a_worker(shard: ShardClient) -> None:

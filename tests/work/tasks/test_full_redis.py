@@ -14,7 +14,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import CoordqError, RedisFull
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
-from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, brief_heartbeat
+from coordq.work.tasks.calls.heartbeat import watch_leases
 from coordq.work.tasks.calls.queries import notify_on_completion
 from coordq.work.tasks.calls.task_data import checkpoint
 from coordq.work.tasks.queues.calls import set_queue_options
@@ -197,30 +197,13 @@ def test_a_claim_without_tasks_is_no_error(server: Server, shard: ShardClient) -
 def test_heartbeats_continue(server: Server, shard: ShardClient) -> None:
     """Leases are extended, and a new worker can join, since it helps."""
     shard.enqueue()
-    claim = shard.claim_only()
-    shard.heartbeat(claim)
+    shard.claim_only()
+    shard.heartbeat()
     fill(server)
 
-    assert shard.heartbeat(claim).lost == ()
+    assert shard.heartbeat().held == 1
     assert shard.heartbeat(worker="fresh", info=b'{"slots":1}').known
-
-
-def test_a_full_heartbeat_is_accepted_when_a_brief_one_is_not(
-    server: Server, shard: ShardClient
-) -> None:
-    """A plain ZADD may need memory; the script is allowed, so a worker uses it instead."""
-    shard.enqueue()
-    claim = shard.claim_only()
-    shard.heartbeat(claim)
-    fill(server)
-    alive, kept = brief_heartbeat(
-        shard.root, HeartbeatRequest("w1", (claim.key,)), shard.now_ms() + 1
-    )
-
-    for command in (alive, kept):
-        with pytest.raises(RedisFull):
-            shard.execute(*command)
-    assert shard.heartbeat(claim).lost == ()
+    assert shard.run(watch_leases(0)) > 0
 
 
 def test_expired_and_released_claims_return(server: Server, shard: ShardClient) -> None:

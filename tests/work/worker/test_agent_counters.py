@@ -54,7 +54,7 @@ def table() -> Iterator[SharedClaimTable]:
 def test_parent_reads_the_counters_of_a_child(table: SharedClaimTable) -> None:
     """Rows belong to agents by name; rows and shards stay unchanged."""
     counters = AgentCounterTable([("ada", ["praise", "scold"]), ("bob", ["wait"])])
-    table.confirm(2, 5, 6)
+    table.mark_extended(2, 5)
     counters["praise"].succeeded += 2
     counters["scold"].failed += 1
     counters["scold"].worked_s += 1.5
@@ -71,7 +71,7 @@ def test_parent_reads_the_counters_of_a_child(table: SharedClaimTable) -> None:
         "*": [0, 1, 0, 0],
     }
     assert agent_counters.read(table, ["ada", "bob"], exited=True)["bob"] == [0, 0, 0, 0]
-    assert (table.confirmed_ns(2), table.claims()) == (5, [])
+    assert (table.extended_s(2), table.claims()) == (5, [])
 
 
 def test_running_count_returns_to_zero(table: SharedClaimTable) -> None:

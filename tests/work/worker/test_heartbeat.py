@@ -27,8 +27,8 @@ from tests.work.shard_client import claim_request
 from tests.work.worker.child_pools import child_pool_of
 from tests.work.worker.worker_process import started
 
-BRIEF = b"\r\nGT\r\n"
-"""A word that only short heartbeats contain."""
+ONE_RECLAIMED = b"*3\r\n:1\r\n:0\r\n"
+"""The start of the reply of tasks/reclaim_expired, after it has released one claim."""
 
 
 @asynccontextmanager
@@ -69,7 +69,7 @@ async def last_beat(engine: AsyncEngine) -> float:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("loss", ["request", "reply"])
-def test_lost_short_heartbeat_is_followed_by_a_full_one_at_once(
+def test_lost_heartbeat_is_repeated_at_once(
     proxy: LossyProxy, namespace: str, loss: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """So a single lost packet is not reported as an outage."""
@@ -77,8 +77,8 @@ def test_lost_short_heartbeat_is_followed_by_a_full_one_at_once(
 
     async def run() -> None:
         async with beating(proxy.url, namespace) as (_, engine):
-            drop(BRIEF, times=3)
-            await wait_until_async(lambda: proxy.dropped == 3, what="short heartbeats")
+            drop(load("tasks/heartbeat").sha.encode())
+            await wait_until_async(lambda: proxy.dropped, what="a lost heartbeat")
             await next_beat(engine)
 
     with caplog.at_level(logging.INFO, logger="coordq.worker"):
@@ -110,7 +110,7 @@ async def remove_worker(engine: AsyncEngine) -> None:
 
 
 def test_removed_worker_returns_with_a_new_incarnation(redis_url: str, namespace: str) -> None:
-    """Its short heartbeats restore nothing; they make it register again."""
+    """Its next heartbeat makes it register again."""
 
     async def run() -> None:
         async with beating(redis_url, namespace) as (heartbeat, engine):
@@ -134,8 +134,7 @@ def test_removed_worker_learns_it_even_if_replies_are_lost(
     async def run() -> None:
         status = {"state": "running", "succeeded": 0, "children": []}
         async with beating(proxy.url, namespace, status=status) as (heartbeat, engine):
-            for _ in range(2):  # the first is a full one
-                await next_beat(engine)
+            await next_beat(engine)
             proxy.drop_reply(load("tasks/heartbeat").sha.encode(), times=2)
             status["succeeded"] = 1  # so that there is something to report
             await remove_worker(engine)
@@ -149,44 +148,41 @@ def test_removed_worker_learns_it_even_if_replies_are_lost(
     asyncio.run(run())
 
 
-@pytest.mark.integration
-def test_estimated_time_is_never_ahead_of_redis(redis_url: str, namespace: str) -> None:
-    """A lease must not end later than it would by Redis's own clock."""
+def wait_for_heartbeats(client: Client, count: int) -> None:
+    """Waits until Redis has received this many more heartbeats of the only worker."""
+    workers = keys.workers(keys.root(client.namespace, 0))
+    seen: set[float] = set()
 
-    async def run() -> None:
-        async with beating(redis_url, namespace) as (_, engine):
-            for _ in range(8):
-                await next_beat(engine)
-                moment = await last_beat(engine)
-                seconds, micros = await engine.execute(0, "TIME")
-                assert moment <= int(seconds) * 1000 + int(micros) / 1000
+    def has_enough() -> bool:
+        _, moment = client.engine.execute(0, "ZRANGE", workers, -1, -1, "WITHSCORES")
+        seen.add(float(moment))
+        return len(seen) > count
 
-    asyncio.run(run())
+    wait_until(has_enough, what="more heartbeats")
 
 
 @pytest.mark.integration
-def test_change_of_state_is_reported_with_the_next_heartbeat(
-    proxy: LossyProxy, namespace: str
+def test_heartbeats_do_not_wait_for_the_reclaiming_of_other_tasks(
+    proxy: LossyProxy, client: Client, new_worker: NewWorker
 ) -> None:
-    """The spawner decides by it; changes of counters may wait."""
-    status: dict[str, Any] = {"state": "running", "succeeded": 0, "children": []}
+    """After the death of a large worker, that takes hundreds of calls."""
+    client.tasks.enqueue("unserved")
+    worker = new_worker(proxy.url, beat_s=0.2, lease_s=27)
+    proxy.stall(ONE_RECLAIMED)
+    dying = claim_request(served=["unserved"], claimant="ghost/1:a", lease_ms=100)
+    client.engine.run(claim(0, dying))
+    wait_until(lambda: proxy.stalled, what="the call that reclaims")
 
-    async def run() -> None:
-        async with beating(proxy.url, namespace, beat_s=2, status=status) as (_, engine):
-            await next_beat(engine)
-            before = await last_beat(engine)
-            status["state"] = "stalled"
-            proxy.drop_request(BRIEF)
-            await heartbeat_after(engine, before)
-            assert proxy.dropped == 0, "no short heartbeat was tried"
+    wait_for_heartbeats(client, 5)
 
-    asyncio.run(run())
+    assert "does not answer" not in worker.log()
+    proxy.resume()
 
 
 def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
     new_server: Callable[..., Server], new_worker: NewWorker, namespace: str, tmp_path: Path
 ) -> None:
-    """Its short heartbeats are refused then, so the full ones must go on at once."""
+    """Redis refuses most writes then, but not those of a heartbeat."""
     server, gate = new_server(maxmemory_policy="noeviction"), tmp_path / "gate"
     with connect(server.url, namespace=namespace, redis_timeout=120) as client:
         worker = new_worker(server.url, beat_s=0.4, lease_s=4)
@@ -194,12 +190,12 @@ def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
         wait_until(lambda: started(gate), what="the start")
         server.config(maxmemory="1")
         root = keys.root(namespace, 0)
-        (_, ends) = client.engine.execute(0, "ZRANGE", keys.lease(root), 0, 0, "WITHSCORES")
+        (_, ends) = client.engine.execute(0, "ZRANGE", keys.worker_leases(root), 0, 0, "WITHSCORES")
         extended = float(ends) + 4000
 
         def lease() -> float:
             return float(
-                client.engine.execute(0, "ZRANGE", keys.lease(root), 0, 0, "WITHSCORES")[1]
+                client.engine.execute(0, "ZRANGE", keys.worker_leases(root), 0, 0, "WITHSCORES")[1]
             )
 
         wait_until(lambda: lease() > extended, what="more than a lease")
@@ -207,14 +203,13 @@ def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
         assert handle.result(timeout=60) == 1
         server.config(maxmemory="0")
 
-    assert "cancelling running tasks" not in worker.log()
     assert "does not answer" not in worker.log()
 
 
 def test_expired_lease_is_reclaimed_at_once_without_a_leader(
     new_worker: NewWorker, client: Client
 ) -> None:
-    """Also if the worker's next heartbeat would be a short one, or is far away."""
+    """Also if the worker's next heartbeat is far away."""
     handle = client.tasks.enqueue("echo", {"text": "late"})
     dying = claim_request(served=["echo"], claimant="ghost/1:a", lease_ms=4000)
     (expiring,) = client.engine.run(claim(0, dying)).claims

@@ -135,7 +135,9 @@ async def test_blocked_child_is_killed_for_a_timeout_that_it_cannot_enforce(
 
     async with await open_async_engine(redis_url, namespace=namespace) as engine:
         pool = child_pool_of(engine, settings)
-        detector = StallDetector(settings, child_pool=pool, on_stall=lambda *_: None)
+        detector = StallDetector(
+            settings, child_pool=pool, on_stall=lambda *_: None, silent_s=float
+        )
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:  # noqa: ASYNC220 - instant
             child._process = process
             detector._check(child)
@@ -169,7 +171,10 @@ async def test_a_stall_is_reported_once_and_ends_by_a_tick_or_a_kill(
     async with await open_async_engine(redis_url, namespace=namespace) as engine:
         pool = child_pool_of(engine, settings)
         detector = StallDetector(
-            settings, child_pool=pool, on_stall=lambda _, age_s: stalls.append(age_s)
+            settings,
+            child_pool=pool,
+            on_stall=lambda _, age_s: stalls.append(age_s),
+            silent_s=float,
         )
     table = SharedClaimTable.create(rows=1, shards=1)
     child: Any = await SilentChild.open(

@@ -107,24 +107,6 @@ def test_long_outage_is_logged_once(server: Server, new_worker: NewWorker, clien
     assert worker.log().count("answers again") == 1
 
 
-def test_outage_longer_than_a_lease_cancels_tasks_but_loses_none(
-    server: Server, new_worker: NewWorker, client: Client, gate: Path
-) -> None:
-    """The worker must assume that others have claimed its tasks."""
-    worker = new_worker(server.url, beat_s=0.3, lease_s=3)
-    handle = client.tasks.enqueue("gated", {"path": str(gate)})
-    wait_until(lambda: started(gate), what="the start")
-
-    server.kill9()
-    worker.wait_for("cancelling running tasks")
-    server.start()
-    wait_until(lambda: len(started(gate)) == 2, what="the second start")
-    gate.touch()
-
-    assert handle.result(timeout=60) == 1, "no attempt was spent"
-    assert handle.describe().crashes == 0, "no crash was counted"
-
-
 def test_worker_can_be_stopped_during_an_outage(server: Server, new_worker: NewWorker) -> None:
     """SIGTERM is obeyed without Redis."""
     worker = new_worker(server.url)

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordq.base import clock
 from coordq.base.ids import new_id
 from coordq.work.worker.shared_claim_table import (
     ROW_SIZE,
@@ -138,10 +139,9 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 def test_each_shard_is_confirmed_separately(table: SharedClaimTable) -> None:
     """One unreachable shard must not affect the others."""
-    table.confirm(1, 123, 2**63)
+    table.confirm(1, clock.monotonic() + 3600)
 
-    assert [table.confirmed_ns(shard) for shard in range(2)] == [0, 123]
-    assert [table.is_heartbeat_slow(shard) for shard in range(2)] == [True, False]
+    assert [table.unconfirmed_s(shard) > 0 for shard in range(2)] == [True, False]
 
 
 def test_other_files_are_refused(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -128,7 +128,7 @@ async def test_a_burst_runs_the_limited_tasks_of_every_shard(sharded_url: str) -
         assert {handle.describe().state for handle in handles} == {"succeeded"}
 
 
-async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_parent(
+async def test_a_child_gives_up_the_exclusive_tasks_of_a_shard_that_does_not_answer_its_parent(
     sharded_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Their leases are about to expire. It claims nothing there, and goes on elsewhere."""
@@ -136,25 +136,26 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
     holder = Agent("holder")
     started: list[str] = []
 
-    @holder.task
-    async def hold(ctx: Context) -> None:
+    @holder.task(limits=["one:{key}"])
+    async def hold(ctx: Context, key: int) -> None:  # noqa: ARG001 - it names the limit
         started.append(ctx.task_id)
         await asyncio.Event().wait()
 
-    far_future_ns = int((clock.monotonic() + 3600) * 1e9)
+    far_future = clock.monotonic() + 3600
     with connect(sharded_url) as client:
-        reached, cut_off = (hold.options(id=new_id(shard)).enqueue(client) for shard in (0, 1))
+        client.limits.set("one", concurrency=1)
+        reached, cut_off = (hold.options(id=new_id(n)).enqueue(client, key=n) for n in (0, 1))
         settings = settings_of(client, beat_s=0.05, lease_s=1)
         async with await open_async_engine(sharded_url) as engine:
             pool = child_pool_of(engine, settings, spawn=partial(ChildThread.start, [holder]))
             for shard in range(engine.shards):
-                pool.confirm(shard, far_future_ns, far_future_ns)
+                pool.confirm(shard, far_future)
             await pool.start()
             await wait_until_async(lambda: len(started) == 2)
 
-            pool.confirm(1, 0, 0)
+            pool.confirm(1, 0)
             await wait_until_async(lambda: cut_off.describe().state == "ready")
-            later = hold.options(id=new_id(0)).enqueue(client)
+            later = hold.options(id=new_id(0)).enqueue(client, key=2)
             await wait_until_async(lambda: later.id in started)
 
             states = [handle.describe().state for handle in (reached, cut_off)]

@@ -45,7 +45,7 @@ async def test_probes_tell_a_worker_to_restart_from_one_to_wait_for(client: Clie
                 child.phase = phase
             worker.children[0].stalled = state == "stalled"
             worker._is_surplus = state == "draining"
-            worker._heartbeat._shards[0].confirmed_ns = int((clock.monotonic() - silent_s) * 1e9)
+            worker._heartbeat._shards[0].renewed_at = clock.monotonic() - silent_s
 
             status = worker._health_status()
 

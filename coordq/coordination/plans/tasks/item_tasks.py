@@ -26,14 +26,13 @@ from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.fleet.agents.track_record_cache import find_agents
-from coordq.work.claims.claim_next import with_inputs
+from coordq.work.claims.claim_next import reclaim_unless_recovering, with_inputs
 from coordq.work.claims.model import HeldClaim
 from coordq.work.tasks import operations
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
 from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
-from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import template_of_call, with_current_tenant
@@ -160,7 +159,7 @@ class ItemTasks:
 
     async def requeue_due(self) -> None:
         """Makes tasks ready again if their lease has expired or their retry is due."""
-        await self._engine.run(reclaim_expired(self.shard))
+        await reclaim_unless_recovering(self._engine, self.shard)
         await self._engine.run(promote_due(self.shard))
 
     async def detach(self, item: str) -> bool:

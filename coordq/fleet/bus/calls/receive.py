@@ -302,14 +302,19 @@ def extend_consumer(shard: int, consumer: str, *, keep_s: float, hold_ms: int = 
 
 def extend_visibility(
     shard: int, consumer: str, held: Sequence[ReceivedEntry], *, hold_ms: int = 0
-) -> Call[int]:
-    """Extends the visibility time of messages. Returns how many this consumer still holds."""
+) -> Call[list[ReceivedEntry]]:
+    """Extends the visibility time of messages. Returns those that the consumer no longer holds."""
+
+    def read(reply: list[bytes]) -> list[ReceivedEntry]:
+        lost = {tuple(name.decode().split(" ")) for name in reply}
+        return [entry for entry in held if (entry.group, entry.place, entry.entry_id) in lost]
+
     args: list[Argument] = [consumer, hold_ms]
     # No ack is sent. `settle_all` is only used to group the entries by stream.
     for batch in settle_all(SETTLEMENT.ACK, held):
         entry_ids = [name.partition(" ")[0] for name, _ in batch.entries]
         args += (batch.group, batch.place, len(entry_ids), *entry_ids)
-    return Call("bus/extend_visibility", shard, tuple(args), int)
+    return Call("bus/extend_visibility", shard, tuple(args), read)
 
 
 def start_deliveries(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[list[int]]:

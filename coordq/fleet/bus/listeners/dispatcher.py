@@ -150,7 +150,7 @@ class MessageDispatcher:
         on_room: Callable[[], None],
         slots: int,
     ) -> None:
-        self.running: dict[str, ShardConsumer] = {}
+        self.running: dict[str, MessageClaim] = {}
         """Maps the claim key of each running message to the consumer that received it."""
         self._queues = {listener.name: _ListenerQueue(listener, slots) for listener in listeners}
         self._handle = handle
@@ -384,7 +384,7 @@ class MessageDispatcher:
                 self._update_ready(queue)
                 if queue.suspects:  # The next suspects have been held up for the same reason.
                     self.start_ready()
-                self.running[claim.key] = consumer
+                self.running[claim.key] = claim
                 return queue, consumer, claim
         return None
 

@@ -92,7 +92,7 @@ class MessageExecutorProtocol(Protocol):
     def cancel(self, key: str, reason: Any, /) -> Any:
         """Asks a running listener to stop.
 
-        `reason` is "shutdown", or "lost" if the message may have gone to another consumer.
+        `reason` is "shutdown", or "lost" if the message has gone to another consumer.
         """
 
 
@@ -143,6 +143,7 @@ class MessageConsumer:
                 groups=self.groups,
                 claim_table=claim_table,
                 on_received=self._begin,
+                on_lost=self._stop_lost,
                 room=self._dispatcher.room,
                 room_of=self._room_of,
             )
@@ -182,20 +183,16 @@ class MessageConsumer:
         await self._refusals.wait()
 
     def cancel_all(self, reason: str) -> None:
-        """Asks all running listeners to stop.
-
-        `reason` is "shutdown", or "lost" if their messages may have gone to other consumers.
-        """
+        """Asks all running listeners to stop."""
         for key in list(self._dispatcher.running):
             self._executor.cancel(key, reason)
 
-    def cancel_expired(self) -> None:
-        """Cancels listeners whose visibility timeout expired while Redis was unreachable."""
-        for consumer in self._consumers:
-            if consumer.held.expired:
-                for key, owner in list(self._dispatcher.running.items()):
-                    if owner is consumer:
-                        self._executor.cancel(key, "lost")
+    def _stop_lost(self, lost: Sequence[ReceivedEntry]) -> None:
+        """Stops the listeners whose messages Redis has given to another consumer."""
+        lost_ids = set(map(id, lost))
+        for key, claim in list(self._dispatcher.running.items()):
+            if id(claim.entry.received) in lost_ids:
+                self._executor.cancel(key, "lost")
 
     def return_stale_prefetch(self) -> None:
         """Returns stale prefetched messages to Redis, since other consumers may be idle."""

@@ -53,6 +53,9 @@ EXTENSIONS: Final = 3
 """How many times per visibility timeout a consumer extends its messages' visibility."""
 EXTEND_MAX_S: Final = 10.0
 """The longest time between two visibility extensions, which are also the consumer's heartbeats."""
+# An extension that fails is soon repeated, so that it arrives in the grace period after an outage.
+ANSWER_MAX_S: Final = 4.0
+RETRY_S: Final = 0.5
 
 
 _EndedEntry = tuple[str, ReceivedEntry, int, str]
@@ -64,6 +67,7 @@ class ShardConsumer:
 
     Args:
         on_received: Called with each batch of fetched entries.
+        on_lost: Called with held entries that Redis has given to another consumer.
         room: Returns how many more messages this process can accept.
         room_of: Returns how many more messages each listener of a group can accept, keyed by
             listener fingerprint (see `listener_groups.py`).
@@ -78,6 +82,7 @@ class ShardConsumer:
         groups: ListenerGroups,
         claim_table: SharedClaimTable,
         on_received: Callable[[ShardConsumer, Sequence[ReceivedEntry]], None],
+        on_lost: Callable[[Sequence[ReceivedEntry]], None],
         room: Callable[[], int],
         room_of: Callable[[str], dict[str, int]],
     ) -> None:
@@ -98,6 +103,7 @@ class ShardConsumer:
         self._others_mailboxes: tuple[str, ...] = ()
         """The mailboxes of absent agents, which this consumer reads as a stand-in."""
         self._on_received = on_received
+        self._on_lost = on_lost
         self._room = room
         self._open = True
         self._joined = False
@@ -136,7 +142,7 @@ class ShardConsumer:
     async def start(self) -> None:
         """Starts asyncio tasks that fetch messages, extend their visibility and wait for more."""
         self._tasks.keep_running(partial(self._work, self._engine.shared(self.shard)))
-        self._tasks.keep_running(partial(self.held.extend, self._engine, self._name))
+        self._tasks.keep_running(partial(self.held.extend, self._engine, self._name, self._on_lost))
         await self._wakeup_waiter.open()
 
     def drain(self) -> None:
@@ -375,14 +381,12 @@ class HeldMessages:
         The stream entry ID would not be unique, because a consumer can hold two deliveries of the
         same entry.
         """
-        self._answered_s = clock.monotonic()
         self._empty = asyncio.Event()
         self._empty.set()
-        claim_table.mark_extended(shard, self._answered_s)
+        claim_table.mark_extended(shard, clock.monotonic())
 
     def update(self, *, settled: Iterable[ReceivedEntry], taken: Sequence[ReceivedEntry]) -> None:
         """Stops tracking the entries in `settled`, and starts tracking those in `taken`."""
-        self._answered_s = clock.monotonic()
         for received in settled:
             self._entries.pop(id(received), None)
         self._entries.update(zip(map(id, taken), taken, strict=True))
@@ -395,29 +399,31 @@ class HeldMessages:
         """Waits until every received entry has been acknowledged or handed back to Redis."""
         await self._empty.wait()
 
-    @property
-    def expired(self) -> bool:
-        """Whether messages are held, but Redis has not responded for a full visibility timeout."""
-        answered_s = max(self._answered_s, self._claim_table.extended_s(self._shard))
-        return bool(self._entries) and clock.monotonic() - answered_s > self._visibility_s
-
-    async def extend(self, engine: AsyncEngine, consumer: str) -> None:
+    async def extend(
+        self,
+        engine: AsyncEngine,
+        consumer: str,
+        on_lost: Callable[[Sequence[ReceivedEntry]], None],
+    ) -> None:
         """Keeps extending the visibility of this consumer's messages, until cancelled.
 
         If this loop is late, the worker's parent process extends the visibility instead.
         """
-        pause_s = min(EXTEND_MAX_S, self._visibility_s / EXTENSIONS)
+        interval_s = min(EXTEND_MAX_S, self._visibility_s / EXTENSIONS)
+        has_failed = False
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(min(RETRY_S, interval_s) if has_failed else interval_s)
             began = clock.monotonic()
             entries = [*self._entries.values()]
             try:
                 if entries:
-                    async with asyncio.timeout(pause_s):
-                        await engine.run(
-                            extend_visibility(self._shard, consumer, entries, hold_ms=self.hold_ms)
-                        )
+                    call = extend_visibility(self._shard, consumer, entries, hold_ms=self.hold_ms)
+                    async with asyncio.timeout(min(interval_s, ANSWER_MAX_S)):
+                        on_lost(await engine.run(call))
                 self._claim_table.mark_extended(self._shard, began)
+                has_failed = False
             except (CoordqError, TimeoutError) as error:
-                why = str(error) or "no answer"
-                _log.warning("the visibility of messages could not be extended: %s", why)
+                if not has_failed:
+                    why = str(error) or "no answer"
+                    _log.warning("the visibility of messages could not be extended: %s", why)
+                has_failed = True

@@ -34,15 +34,8 @@ EDGE_MS: Final = 1000
 """A safety margin for treating a heartbeat as proof that Redis was up.
 
 After a gap in its reads, the leader needs to know whether Redis was down. A heartbeat with a
-timestamp inside the gap suggests that Redis was up, but can mislead in two cases:
-
-- The timestamp is within this margin of the gap's start or end.
-- The heartbeat sat in the input buffer of a paused Redis. A lightweight heartbeat
-  (`work.heartbeat.brief`) carries the time when it was sent, not when it was processed.
-
-A worker waits for each reply, so the second case affects only its first heartbeat of the gap. That
-heartbeat is sent within one interval. A heartbeat is therefore proof only if it comes more than one
-interval plus this margin after the gap began.
+timestamp inside the gap proves that Redis was up, unless it is within this margin of the gap's
+start or end.
 """
 
 
@@ -103,8 +96,7 @@ def classify_gap(
         return NO_GAP
 
     heard_ms = [at_ms for at_ms, _ in beats if at_ms > seen_ms + EDGE_MS]
-    surely_heard = sum(at_ms > seen_ms + EDGE_MS + promised_ms for at_ms, promised_ms in beats)
-    redis_was_away = grace or other_server or not surely_heard
+    redis_was_away = grace or other_server or not heard_ms
     # A gap in the heartbeat reads may mean that Redis was down, or only that there was no leader.
     # Assume an outage only with a witness: either this supervisor was already the leader before the
     # gap (`ours`), or workers noticed an outage (`grace`).
@@ -124,7 +116,7 @@ def classify_gap(
         gap_ms,
         kind,
         resets_silence=resets_silence,
-        heard=surely_heard,
+        heard=len(heard_ms),
         moved=other_server,
         doubtful=not resets_silence,
     )

@@ -16,7 +16,7 @@ from coordq.engine.schema import read_time
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.process.redis_monitor import check_and_follow_clock
-from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from coordq.work.tasks.calls.heartbeat import reclaim_expired, watch_leases
 from coordq.work.tasks.calls.maintenance import promote_due
 
 IDLE_S: Final = 1.0
@@ -33,20 +33,16 @@ class _DeadlineService(ShardService):
         super().__init__()
         self._full_round_at: dict[int, float] = {}
 
-    async def _may_skip_round(self, term: LeadershipTerm, shard: int, key: str) -> bool:
-        """Returns whether the service's Lua script can be skipped, because nothing is due soon.
+    def _is_full_round_due(self, shard: int) -> bool:
+        """Returns whether the service's Lua script should run although nothing may be due.
 
-        Checking is cheaper than running the script. The check uses plain Redis commands, which are
-        batched with other services' checks into one request (see `engine/tick.py`).
+        In other rounds, a cheaper check comes first. It is batched with other services' checks into
+        one request (see `engine/tick.py`).
         """
-        if clock.monotonic() >= self._full_round_at.get(shard, 0.0):
+        is_due = clock.monotonic() >= self._full_round_at.get(shard, 0.0)
+        if is_due:
             self._full_round_at[shard] = clock.monotonic() + FULL_ROUND_S
-            return False
-        first, time = await asyncio.gather(
-            term.engine.execute(shard, "ZRANGE", key, 0, 0, "WITHSCORES"),
-            term.engine.execute(shard, "TIME"),
-        )
-        return not first or float(first[1]) > read_time(time) + IDLE_S * 1000
+        return is_due
 
 
 class Promoter(_DeadlineService):
@@ -71,13 +67,20 @@ class Promoter(_DeadlineService):
         return pause_s
 
     async def _promote(self, term: LeadershipTerm, shard: int) -> float:
-        key = keys.due(keys.root(term.engine.namespace, shard))
-        if await self._may_skip_round(term, shard, key):
+        if not self._is_full_round_due(shard) and not await self._is_due_soon(term, shard):
             return IDLE_S
         promoted = await term.run(promote_due(shard, epoch=term.epoch))
         if promoted.count:
             self.counts["forwarded"] += promoted.count
         return IDLE_S if promoted.due_in_ms is None else min(IDLE_S, promoted.due_in_ms / 1000)
+
+    async def _is_due_soon(self, term: LeadershipTerm, shard: int) -> bool:
+        key = keys.due(keys.root(term.engine.namespace, shard))
+        first, time = await asyncio.gather(
+            term.engine.execute(shard, "ZRANGE", key, 0, 0, "WITHSCORES"),
+            term.engine.execute(shard, "TIME"),
+        )
+        return bool(first) and float(first[1]) <= read_time(time) + IDLE_S * 1000
 
 
 class Reclaimer(_DeadlineService):
@@ -87,14 +90,16 @@ class Reclaimer(_DeadlineService):
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Reclaims expired leases on a shard. Returns the seconds until the next check."""
-        key = keys.lease(keys.root(term.engine.namespace, shard))
-        if await self._may_skip_round(term, shard, key):
+        expires_in_ms = await term.engine.run(watch_leases(shard))
+        expires_soon = expires_in_ms is not None and expires_in_ms <= IDLE_S * 1000
+        if not self._is_full_round_due(shard) and not expires_soon:
             return IDLE_S
         if term.engine.loss_detector.process_name:
             # Handle any jump of the Redis clock before reclaiming leases. After a forward jump, the
             # leases of healthy workers would look expired.
             await check_and_follow_clock(term.engine, shard)
-        reclaimed = await term.run(reclaim_expired(shard, epoch=term.epoch))
+        # A spawner that stands in for the leader has the epoch 0.
+        reclaimed = await term.run(reclaim_expired(shard, epoch=term.epoch or None))
         if reclaimed.count:
             self.counts["recovered"] += reclaimed.count
             _log.warning(

@@ -71,7 +71,7 @@ SCHEDULER_INTERVAL_S: Final = 0.5
 REDIS_TIMEOUT_S: Final = 3.0
 """How long the main thread waits for Redis before it checks whether it should stop."""
 _KILL_TEXTS: Final = {
-    "lost": "its lease is lost, or no heartbeat is answered",
+    "lost": "its claim is lost, or it must run alone and no heartbeat is answered",
     "cancelled": "its task is cancelled",
     "shutdown": "the worker shuts down",
     "timeout": "it is blocked past its timeout",
@@ -416,8 +416,8 @@ class RQChildMain:
         cancelled_key, reason = self._last_cancel
         if cancelled_key == run.claim.key:
             return "lost" if reason == "lost" else "cancelled"
-        limit_s = self._settings.lease_s - self._settings.beat_s
-        if self._start.claim_table.unconfirmed_s(0) > limit_s:
+        is_silent = self._start.claim_table.unconfirmed_s(0) > self._settings.safe_silence_s
+        if is_silent and run.claim.is_exclusive:
             return "lost"
         if now >= self._stop_at:
             return "shutdown"

@@ -62,7 +62,7 @@ class CommitRefused(Exception):
 class JobClaims:
     """Manages the one claim that a child process holds at a time.
 
-    The parent process reads the claim from shared memory, and extends its lease.
+    The parent process reads the claim from shared memory.
 
     Args:
         name: The name of the child process.
@@ -226,7 +226,7 @@ class JobClaims:
         try:
             return self.engine.run(call)
         except CoordqError as error:
-            _log.warning("cannot update a job's task, so its lease will expire: %s", error)
+            _log.warning("cannot update a job's task, so it will be released: %s", error)
             return None
 
     def _clear(self) -> None:

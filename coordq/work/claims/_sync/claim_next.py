@@ -230,7 +230,7 @@ def _maintain_shard(engine: Engine, shard: int, ready: ReadyRoutes) -> None:
     It reclaims expired leases, makes due tasks ready and delivers pending updates to other shards.
     """
     if ready.has_expired_leases:
-        engine.run(reclaim_expired(shard))
+        reclaim_unless_recovering(engine, shard)
     if ready.has_due:
         for _ in range(DUE_PAGES_MAX):
             promoted = engine.run(promote_due(shard))
@@ -239,6 +239,15 @@ def _maintain_shard(engine: Engine, shard: int, ready: ReadyRoutes) -> None:
     if engine.shards > 1:
         with suppress(RedisUnreachable):
             flush_outboxes(engine, shard)
+
+
+def reclaim_unless_recovering(engine: Engine, shard: int) -> None:
+    """Reclaims expired leases, unless this client has just had an outage.
+
+    Redis itself notices an outage only in a fleet with workers or a supervisor.
+    """
+    if not engine.last_outage.is_recent:
+        engine.run(reclaim_expired(shard))
 
 
 def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:

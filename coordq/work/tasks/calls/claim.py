@@ -20,7 +20,7 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
-from coordq.engine.codes import FLAG
+from coordq.engine.codes import FLAG, LEASE
 from coordq.errors import Conflict
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK, EXPAND
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.parsed import ParsedJournal
     from coordq.work.tasks.journal.saved_state import SavedState
 
-LEASE_MS: Final = 10_000
+LEASE_MS: Final = LEASE.DEFAULT_MS
 FIRST_CLAIM_VERSION: Final = 2
 """The value of `Task.version` at the first claim of a task that was ready when enqueued."""
 WORKERS_ONLY: Final = "+:worker"
@@ -60,7 +60,7 @@ class Claim:
     args: bytes
     """The task's arguments as a JSON object."""
     key: str
-    """The string `id|fence`, which identifies the claim in heartbeats, outcomes and reports."""
+    """The string `id|fence`, which identifies the claim in outcomes and reports."""
     has_checkpoint: bool = False
     """Whether an earlier run saved state, which `get_checkpoints` reads."""
     saved_state: SavedState | None = None
@@ -73,6 +73,8 @@ class Claim:
     """The size of the task's record in bytes."""
     holds_permits: bool = field(default=False, compare=False)
     """Whether the task holds a permit of any concurrency limit."""
+    is_exclusive: bool = field(default=False, compare=False)
+    """Whether the task was promised to run alone, by an ordered key or a concurrency of 1."""
     has_journal: bool = field(default=False, compare=False)
     journal: ParsedJournal | None = field(default=None, compare=False)
     """The task's parsed journal, once it has been loaded."""
@@ -202,6 +204,8 @@ class ClaimRequest:
     """The caller's identity, as `<worker>/<child>:<number>`.
 
     `<child>` identifies the worker's child process, and `<number>` a claim loop in that process.
+    Its claims live under the worker's lease. With a name of any other form, each claim has a lease
+    of its own.
     """
     nonce: str
     """A unique value for each call. Retries reuse it, which makes them idempotent."""
@@ -354,6 +358,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         total_left_ms=_total_left_ms(more[0]) if more else None,
         size=len(record),
         holds_permits=FLAG.HOLDS_PERMITS in flags,
+        is_exclusive=FLAG.EXCLUSIVE in flags,
         has_journal=FLAG.HAS_JOURNAL in flags,
         is_held=FLAG.HELD in flags,
         stop_reason=_stop_reason(flags) if FLAG.CLEANS_UP in flags else "",

@@ -79,7 +79,7 @@ class WorkerInfo(_OmitsNone):
     host: str = ""
     pid: int = 0
     state: str = "running"
-    """One of running, draining, stalled or overloaded."""
+    """One of running, draining or stalled."""
     zone: str = ""
     incarnation: int = 0
     """How many times the worker has joined the fleet, or 0 if unknown."""

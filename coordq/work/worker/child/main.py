@@ -6,8 +6,9 @@ lists the messages between parent and child.
 
 The child shows that it is alive by regularly writing the time, a *tick*, into the shared claim
 table. If the parent dies, the child is an *orphan*, and releases its claims and exits. If Redis
-stops answering the parent's heartbeats, the child stops claiming after half a lease. It cancels its
-handlers before their leases can expire.
+stops answering the parent's heartbeats, the child stops claiming after half a lease. Its handlers
+continue until Redis says that their claims are gone. Only the runs that were promised to run alone
+are stopped before the lease ends.
 
 A child that needs replacing *retires*: it drains while the parent starts its *successor*.
 
@@ -44,7 +45,7 @@ from coordq.base.ids import shard_of
 from coordq.base.settings import current_values as current_settings
 from coordq.base.subprocesses import kill_left_by
 from coordq.base.wording import pluralize
-from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.data_loss import adopt_redis_time
 from coordq.engine.redis_url import parse
@@ -65,6 +66,7 @@ from coordq.work.tasks.values.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.child.backend.redis_waits import RedisWaits, WaitingAsyncEngine
 from coordq.work.worker.child.claiming.claim_filter import (
     AgentCapabilities,
     ClaimFilter,
@@ -188,8 +190,6 @@ class ChildMain:
         self._reservation: ipc.ReserveCommand | None = None
         """The parent's last "reserve" message, with the slots that older children still occupy."""
         self._is_serving = False
-        self._cut_off: set[int] = set()
-        """Shards that have not answered a heartbeat for nearly a lease."""
         self._ticks = 0
         self._consumers: list[TaskConsumer] = []
         self._messages: MessageConsumer | None = None
@@ -206,6 +206,7 @@ class ChildMain:
         self._parent: IPCConnection[ipc.ChildEvent, ipc.ParentCommand] = IPCConnection(sock)
         if self._settings.health_port is not None:
             self._metrics = ChildMetrics(self._parent.send)
+        self._redis_waits = RedisWaits()
         self._background.start(self._listen())
         self._watch_signals()
         engine = await self._connect()
@@ -241,6 +242,8 @@ class ChildMain:
 
     async def _connect(self) -> AsyncEngine | None:
         """Waits for Redis without a timeout. Returns None if the child is told to end first."""
+        address = parse(self._settings.url, namespace=self._settings.namespace)
+        engine = WaitingAsyncEngine(address, self._redis_waits, name=f"coordq:{self._name}")
         try:
             async with asyncio.timeout(None) as limit:
 
@@ -250,12 +253,7 @@ class ChildMain:
 
                 watching = self._background.start(give_up())
                 try:
-                    return await open_async_engine(
-                        self._settings.url,
-                        namespace=self._settings.namespace,
-                        redis_timeout_s=None,
-                        name=f"coordq:{self._name}",
-                    )
+                    return await engine.start()
                 finally:
                     watching.cancel()
         except TimeoutError:
@@ -269,7 +267,7 @@ class ChildMain:
         handler_state.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
         self._clients = ContextClients(
-            engine.address, engine.shards, settings.consensus, fallback=engine
+            engine.address, engine.shards, settings.consensus, self._redis_waits, fallback=engine
         )
         default_client.worker_clients.set(self._clients.get)
         agents = [*self._agents, *self._application.notice_agents, builtin()]
@@ -291,6 +289,8 @@ class ChildMain:
             engine=lambda: engine,
             slots=settings.concurrency,
         )
+        self._redis_waits.executor = self._executor
+        self._executor.may_have_lost = lambda claim: self._is_silent(shard_of(claim.id))
         self._executor.threads.watch_loop()
         await self._executor.boot()
         # Remember the directory in which tasks run. Skip this if the worker runs in a thread of a
@@ -592,11 +592,11 @@ class ChildMain:
         if self._metrics:
             self._metrics.report()
         self._ticks += 1
+        self._redis_waits.extend_timeouts()
         for consumer in self._consumers:
-            self._check_confirmation(consumer.shard)
+            self._stop_exclusive_runs(consumer.shard)
         if self._messages:
             self._messages.write_counters()
-            self._messages.cancel_expired()
             self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
             self._recycle(reason)
@@ -715,21 +715,27 @@ class ChildMain:
             keys.update(self._messages.running_keys)
         return keys
 
-    def _check_confirmation(self, shard: int) -> None:
-        """Cancels the runs on a shard when their leases are about to expire.
+    def _is_silent(self, shard: int) -> bool:
+        """Returns whether the worker's lease on a shard is about to end, or may have ended."""
+        return self._claim_table.unconfirmed_s(shard) > self._settings.safe_silence_s
 
-        That happens if the shard has not answered any heartbeat for almost the lease duration.
-        """
-        limit_s = self._settings.lease_s - self._settings.beat_s
-        silent_s = self._claim_table.unconfirmed_s(shard)
-        if silent_s <= limit_s:
-            self._cut_off.discard(shard)
+    def _stop_exclusive_runs(self, shard: int) -> None:
+        """Stops the runs that were promised to run alone, before another worker may take over."""
+        if not self._is_silent(shard):
             return
-        if shard not in self._cut_off and self._slots.active:
-            self._cut_off.add(shard)
-            silence = format_duration(silent_s * 1000)
-            _log.error("no heartbeat was answered for %s: cancelling running tasks", silence)
-        self._runner.cancel_all(LOST, where=lambda active: shard_of(active.claim.id) == shard)
+        for active in list(self._slots.active.values()):
+            claim = active.claim
+            is_running = not active.ended and active.reason != LOST
+            is_exclusive = claim.is_exclusive or self._executor.has_exclusive_step(claim)
+            if is_running and is_exclusive and shard_of(claim.id) == shard:
+                _log.warning(
+                    "task %s (%s) is stopped: it must run alone, and no heartbeat was answered "
+                    "for %s",
+                    claim.id,
+                    claim.name,
+                    format_duration(self._claim_table.unconfirmed_s(shard) * 1000),
+                )
+                self._runner.cancel(active, LOST)
 
     # -- Shutting down the child process -----------------------------------------------------------
 
@@ -876,6 +882,7 @@ class ChildMain:
         await self._parent.flush()
         if self._running_keys():
             self._exit_process()
+        self._clients.stop_waiting()
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,7 +11,6 @@ import pytest
 from coordq import Agent, AsyncClient, connect_async
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.fleet.bus.calls.publish import reply_address
-from coordq.fleet.bus.channel import shard_of_channel
 from coordq.fleet.bus.listeners.message_claim import MessageClaim
 from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -45,7 +43,9 @@ class ManualExecutor:
 
 
 @asynccontextmanager
-async def consuming(url: str) -> AsyncIterator[tuple[AsyncClient, MessageConsumer, ManualExecutor]]:
+async def consuming(
+    url: str, agent: Agent = agent
+) -> AsyncIterator[tuple[AsyncClient, MessageConsumer, ManualExecutor]]:
     """A consumer of the group "g"."""
     async with asyncio.timeout(60), connect_async(url) as client:
         table = SharedClaimTable.create(rows=2, shards=client.engine.shards)
@@ -88,18 +88,24 @@ async def test_a_run_that_did_not_count_does_not_use_up_the_last_delivery(
     assert (delivery.state, delivery.reason) == (state, reason)
 
 
-async def test_only_the_handlers_of_a_silent_shard_are_stopped(sharded_url: str) -> None:
-    """Their messages may have gone to other workers."""
-    topics = {shard_of_channel(f"t.{number}", 4): f"t.{number}" for number in range(20)}
-    async with consuming(sharded_url) as (client, consumer, executor):
-        await client.bus.publish_many([(topics[0], 1), (topics[1], 2)])
-        claims = [await executor.started.get() for _ in range(2)]
-        silent, answering, *_ = consumer._consumers
-        silent.held._visibility_s, answering.held._visibility_s = -math.inf, math.inf
+async def test_a_listener_is_stopped_when_redis_says_that_its_message_is_gone(url: str) -> None:
+    """Another consumer may have it by now. The listener of the other message continues."""
+    quick = Agent("quick")
+    quick.on("t.*", group="g", visibility_timeout=1)(hears)
+    async with consuming(url, quick) as (client, _, executor):
+        await client.bus.publish_many([("t.x", 1), ("t.x", 2)])
+        gone, _ = [await executor.started.get() for _ in range(2)]
+        entry = gone.entry.received
+        (stream,) = [
+            key
+            for key in await client.engine.execute(0, "KEYS", f"*{client.namespace}*t.x")
+            if await client.engine.execute(0, "TYPE", key) == b"stream"
+        ]
 
-        consumer.cancel_expired()
+        await client.engine.execute(0, "XCLAIM", stream, "g", "other", 0, entry.entry_id)
 
-    assert executor.cancelled == [(claim.key, "lost") for claim in claims if claim.shard == 0]
+        await wait_until_async(lambda: executor.cancelled)
+    assert set(executor.cancelled) == {(gone.key, "lost")}
 
 
 async def test_a_withheld_acknowledgement_is_sent_only_by_its_call(url: str) -> None:

@@ -35,7 +35,7 @@ from coordq.work.worker.shared_claim_table import SharedClaimTable
 PORT = int(os.environ["RQ_SUITE_PORT"])
 CLAIMS = Path(os.environ["RQ_SUITE_CLAIMS"])
 LEASE_MS = 600_000
-NEVER_NS = 2**63
+NEVER_S = 2**33
 CLASSES = ("Worker", "SimpleWorker", "RoundRobinWorker", "RandomWorker", "HerokuWorker")
 
 _opened = ExitStack()
@@ -57,7 +57,7 @@ class SuiteWorker(ClaimingWorker):
         engine = _opened.enter_context(open_engine(f"redis://127.0.0.1:{PORT}/{database}"))
         table = SharedClaimTable.create(rows=1, shards=1)
         _opened.callback(table.close)
-        table.confirm(0, NEVER_NS, NEVER_NS)
+        table.confirm(0, NEVER_S)
         kind = ReversedClaims if os.environ.get("RQ_SUITE_BUG") else JobClaims
         claims = kind(engine, table, name=f"{self.name}/0.0", lease_ms=LEASE_MS, attempts=1)
         _opened.callback(claims.close)

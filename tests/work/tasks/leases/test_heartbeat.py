@@ -1,61 +1,61 @@
-"""tasks/heartbeat: a worker keeps its claims, and no worker is declared dead after an outage."""
+"""tasks/heartbeat: a worker has one lease, and keeps all its claims by renewing it."""
 
 from __future__ import annotations
 
-from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat, unregister_worker
-from tests.work.shard_client import ShardClient
+from coordq.work.tasks.calls.heartbeat import count_claims, unregister_worker
+from tests.work.shard_client import ShardClient, task_requests
 
 LEASE_MS = 60_000
 
 
-def let_be_silent(shard: ShardClient, worker: str, ms: int) -> None:
-    """Let the last heartbeat of a worker have been `ms` ago."""
-    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - ms, worker)
-
-
-def test_a_heartbeat_extends_all_held_leases(shard: ShardClient) -> None:
-    """One call does it for all claims."""
-    shard.enqueue()
-    shard.enqueue()
+def test_a_heartbeat_keeps_all_claims_of_its_worker(shard: ShardClient) -> None:
+    """It names none of them, and writes none of them."""
+    shard.enqueue_requests(task_requests(3))
     claims = shard.claim(2, lease_ms=1000).claims
+    other = shard.claim_only(claimant="w2/1:a", lease_ms=20_000)
+    leases = shard.execute("ZRANGE", shard.key("lease"), 0, -1, "WITHSCORES")
 
-    beaten = shard.heartbeat(*claims, lease_ms=LEASE_MS)
+    reply = shard.heartbeat(lease_ms=LEASE_MS)
 
-    assert (beaten.lost, beaten.cancelled, beaten.has_expired_leases) == ((), (), False)
+    assert (reply.held, reply.cancelled) == (2, set())
+    assert 0 < reply.lease_expires_in_ms <= 20_000
     assert all((shard.task(each.id).lease_left_ms or 0) > LEASE_MS / 2 for each in claims)
+    assert 0 < (shard.task(other.id).lease_left_ms or 0) <= 20_000
+    assert shard.execute("ZRANGE", shard.key("lease"), 0, -1, "WITHSCORES") == leases
 
 
-def test_a_heartbeat_returns_lost_claims(shard: ShardClient) -> None:
-    """Their runs must stop, since their outcomes would be refused."""
-    shard.enqueue()
-    shard.enqueue()
-    kept, lost = shard.claim(2).claims
-    shard.expire_leases(lost)
-    shard.reclaim_expired()
+def test_the_claims_of_a_worker_are_listed_page_by_page(shard: ShardClient) -> None:
+    """Those of other workers lie before and after them."""
+    shard.enqueue_requests(task_requests(1100))
+    for number in range(2, 12):
+        shard.claim_only(claimant=f"w{number}/1:a")
+    claims = shard.claim_all(1090)
 
-    assert shard.heartbeat(kept, lost).lost == (lost.key,)
+    assert shard.claims_of("w1") == {claim.key for claim in claims}
+    assert shard.claims_of("w99") == set()
 
 
 def test_a_heartbeat_does_not_restore_a_lost_claim(shard: ShardClient) -> None:
     """Another worker may have the task."""
     shard.enqueue()
     late = shard.claim_only()
-    shard.expire_leases(late)
+    shard.expire_worker_lease()
     shard.reclaim_expired()
     shard.claim_only(claimant="w2/1:a")
 
-    shard.heartbeat(late)
-
+    assert shard.heartbeat().held == 0
     assert shard.execute("ZSCORE", shard.key("lease"), late.key) is None
 
 
-def test_a_heartbeat_renews_an_expired_claim_that_is_still_held(shard: ShardClient) -> None:
-    """It was late, but nobody has taken the claim back."""
+def test_a_heartbeat_renews_an_expired_lease_that_nobody_has_reclaimed(shard: ShardClient) -> None:
+    """It was late, but no harm is done."""
     shard.enqueue()
-    claim = shard.claim_only()
-    shard.expire_leases(claim)
+    shard.claim_only()
+    shard.expire_worker_lease()
+    assert shard.run(count_claims(0)) == [1, 1]
 
-    assert shard.heartbeat(claim).lost == ()
+    assert shard.heartbeat().held == 1
+    assert shard.run(count_claims(0)) == [1, 0]
     assert shard.reclaim_expired().count == 0
 
 
@@ -63,22 +63,31 @@ def test_a_heartbeat_repeats_cancels(shard: ShardClient) -> None:
     """It does so until the worker has stopped the task."""
     shard.enqueue()
     shard.enqueue()
-    wanted, unwanted = shard.claim(2).claims
+    _, unwanted = shard.claim(2).claims
     shard.cancel(unwanted.id)
 
-    assert shard.heartbeat(wanted, unwanted).cancelled == (unwanted.key,)
-    assert shard.heartbeat(wanted, unwanted).cancelled == (unwanted.key,)
+    assert shard.heartbeat().cancelled == {unwanted.key}
+    assert shard.heartbeat().cancelled == {unwanted.key}
     shard.finish_one(unwanted, "cancelled")
-    assert shard.heartbeat(wanted).cancelled == ()
+    assert not shard.heartbeat().cancelled
 
 
 def test_a_heartbeat_reports_expired_leases(shard: ShardClient) -> None:
     """They may belong to any worker; the one that is told reclaims them."""
     shard.enqueue()
-    other = shard.claim_only(claimant="w2/1:a")
-    shard.expire_leases(other)
+    shard.claim_only(claimant="w2/1:a")
+    shard.expire_worker_lease("w2")
 
-    assert shard.heartbeat().has_expired_leases
+    assert shard.heartbeat().lease_expires_in_ms <= 0
+
+
+def test_the_expired_lease_of_an_idle_worker_is_removed(shard: ShardClient) -> None:
+    """There is nothing to reclaim, so nobody is told to."""
+    shard.heartbeat(worker="w2")
+    shard.expire_worker_lease("w2")
+
+    assert shard.heartbeat().lease_expires_in_ms > 0
+    assert shard.execute("ZRANGE", shard.key("worker-leases"), 0, -1) == [b"w1"]
 
 
 def test_info_is_requested_when_redis_has_lost_it(shard: ShardClient) -> None:
@@ -108,70 +117,14 @@ def test_an_unregistered_worker_is_not_listed(shard: ShardClient) -> None:
     assert shard.stats().workers == ()
 
 
-def test_a_heartbeat_takes_a_thousand_claims(shard: ShardClient) -> None:
-    """Lua's stack is limited, and so is the call."""
-    members = tuple(f"{n:022d}|{n}" for n in range(1000))
-
-    assert shard.run(heartbeat(0, HeartbeatRequest("w1", members))).lost == members
-
-
-# -- outages -----------------------------------------------------------------------------------
-
-
-def test_after_an_outage_nothing_is_reclaimed_for_one_lease(shard: ShardClient) -> None:
-    """All workers were silent, so Redis was unreachable: each needs time for a heartbeat."""
+def test_a_claim_that_an_unregistered_worker_has_left_still_expires(shard: ShardClient) -> None:
+    """Without the worker's lease it would run for ever."""
     shard.enqueue()
-    claim = shard.claim_only()
-    let_be_silent(shard, "w1", LEASE_MS)
-    shard.expire_leases(claim)
+    shard.claim_only()
 
-    shard.heartbeat(worker="w2")
+    shard.run(unregister_worker(0, "w1"))
 
-    reaped = shard.reclaim_expired()
-    assert reaped.count == 0
-    assert LEASE_MS / 2 < reaped.grace_ms <= LEASE_MS
-    assert shard.heartbeat(claim).lost == ()
-
-
-def test_one_silent_worker_is_no_outage(shard: ShardClient) -> None:
-    """The others sent heartbeats, so this one is dead and its tasks run elsewhere."""
-    shard.enqueue()
-    claim = shard.claim_only()
-    let_be_silent(shard, "w1", LEASE_MS)
-    let_be_silent(shard, "w2", 100)
-    shard.expire_leases(claim)
-
-    shard.heartbeat(worker="w3")
-
-    assert shard.reclaim_expired().count == 1
-
-
-def test_a_short_silence_is_no_outage(shard: ShardClient) -> None:
-    """Less than half a lease is normal."""
-    let_be_silent(shard, "w1", LEASE_MS // 4)
-
-    shard.heartbeat(worker="w2")
-
-    assert shard.reclaim_expired().grace_ms == 0
-
-
-def test_the_first_worker_causes_no_outage(shard: ShardClient) -> None:
-    """There was no other worker that could be silent."""
-    shard.heartbeat()
-
-    assert shard.reclaim_expired().grace_ms == 0
-
-
-def test_reclaiming_continues_after_the_grace_period(shard: ShardClient) -> None:
-    """Workers that have not returned by then are dead."""
-    shard.enqueue()
-    claim = shard.claim_only()
-    let_be_silent(shard, "w1", LEASE_MS)
-    shard.expire_leases(claim)
-    shard.heartbeat(worker="w2")
-    shard.execute("DEL", shard.key("reclaim-grace"))
-
-    assert shard.reclaim_expired().count == 1
+    assert shard.reclaim_expired().lease_expires_in_ms is not None
 
 
 def test_changed_info_still_expires(shard: ShardClient) -> None:
@@ -187,8 +140,6 @@ def test_a_lost_claim_is_not_told_of_the_cancel_of_a_later_one(shard: ShardClien
     """Its worker would store an outcome for a task that it no longer has."""
     lost = shard.claim_by_id(shard.enqueue())
     shard.release(lost)
-    shard.cancel(shard.claim_by_id(lost.id).id)
+    shard.cancel(shard.claim_only(claimant="w2/1:a").id)
 
-    reply = shard.heartbeat(lost)
-
-    assert (reply.lost, reply.cancelled) == ((lost.key,), ())
+    assert not shard.heartbeat().cancelled

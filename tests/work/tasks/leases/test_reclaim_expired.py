@@ -19,7 +19,7 @@ def crash_with(shard: ShardClient, task_id: str) -> Claim:
     """Claim a task, and let the worker fall silent."""
     claim = shard.claim_only()
     assert claim.id == task_id
-    shard.expire_leases(claim)
+    shard.expire_worker_lease()
     shard.reclaim_expired()
     return claim
 
@@ -118,44 +118,44 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
     assert shard.run(get_suspicion(task_id)) == (0, 0, False), "a retry starts afresh"
 
 
-def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:
+@pytest.mark.quick
+def test_an_unknown_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:
     """The reply to its claim was lost, so it never knew of the task."""
+    shard.enqueue()
+    shard.enqueue()
+    unknown, known = shard.claim(2).claims
+
+    assert shard.run(reclaim_expired(0, unknown=[unknown.key])).count == 1
+
+    assert (shard.state(unknown.id), shard.task(unknown.id).crashes) == ("ready", 0)
+    assert shard.claims_of() == {known.key}
+
+
+@pytest.mark.quick
+def test_all_claims_of_a_worker_end_with_its_lease(shard: ShardClient) -> None:
+    """They are reclaimed page by page, and those of other workers stay."""
+    ids = [shard.enqueue() for _ in range(4)]
+    shard.claim(3)
+    other = shard.claim_only(claimant="w2/1:a")
+    shard.expire_worker_lease()
+
+    assert [shard.reclaim_expired(limit=2).count for _ in range(3)] == [2, 1, 0]
+
+    assert [shard.task(task_id).crashes for task_id in ids] == [1, 1, 1, 0]
+    assert shard.claims_of("w2") == {other.key}
+    assert shard.execute("ZRANGE", shard.key("worker-leases"), 0, -1) == [b"w2"]
+
+
+@pytest.mark.quick
+def test_a_claim_with_a_lease_of_its_own_ends_with_that_lease(shard: ShardClient) -> None:
+    """Release 0.5.0 has stored such claims for workers. A heartbeat does not renew them."""
     task_id = shard.enqueue()
-    claim = shard.claim_only(lease_ms=10_000)
-    shard.heartbeat(lease_ms=10_000)
-    shard.expire_leases(claim)
+    shard.expire_leases(shard.claim_only())
 
-    shard.reclaim_expired()
+    assert shard.heartbeat().lease_expires_in_ms <= 0
+    assert shard.reclaim_expired().count == 1
 
-    assert shard.task(task_id).crashes == 0
-
-
-def test_an_expiry_between_two_heartbeats_is_no_crash(shard: ShardClient) -> None:
-    """The last heartbeat was two seconds before, and its interval is two seconds."""
-    task_id = shard.enqueue()
-    claim = shard.claim_only(lease_ms=10_000)
-    shard.heartbeat(lease_ms=10_000)
-    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - 2000, "w1")
-    shard.execute("PEXPIRE", shard.key("worker:w1"), 28_000)
-    shard.expire_leases(claim)
-
-    shard.reclaim_expired()
-
-    assert shard.task(task_id).crashes == 0
-
-
-def test_an_expiry_one_lease_after_the_last_heartbeat_is_a_crash(shard: ShardClient) -> None:
-    """The worker has been silent since then."""
-    task_id = shard.enqueue()
-    claim = shard.claim_only(lease_ms=10_000)
-    shard.heartbeat(claim, lease_ms=10_000)
-    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - 10_001, "w1")
-    shard.execute("PEXPIRE", shard.key("worker:w1"), 19_999)
-    shard.expire_leases(claim)
-
-    shard.reclaim_expired()
-
-    assert shard.task(task_id).crashes == 1
+    assert (shard.state(task_id), shard.task(task_id).crashes) == ("ready", 1)
 
 
 def test_an_expired_claim_of_an_unknown_worker_is_a_crash(shard: ShardClient) -> None:

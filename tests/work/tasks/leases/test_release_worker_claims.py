@@ -32,8 +32,8 @@ def test_claims_of_other_workers_stay(shard: ShardClient) -> None:
     other = shard.claim_only(claimant="w11/1:a")
 
     assert release_all(shard, "w1") == 1
-    assert shard.heartbeat(other, worker="w11").lost == ()
-    assert shard.heartbeat(mine).lost == (mine.key,)
+    assert (shard.claims_of("w1"), shard.claims_of("w11")) == (set(), {other.key})
+    assert shard.state(mine.id) == "ready"
 
 
 def test_more_claims_than_fit_a_page_are_released(shard: ShardClient) -> None:

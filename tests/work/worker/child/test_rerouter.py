@@ -32,9 +32,7 @@ async def pass_on(client: Client, url: str) -> str | None:
 
 
 def join(client: Client, worker: str, info: dict[str, Any]) -> None:
-    client.engine.run(
-        heartbeat(0, HeartbeatRequest(worker, (), json.dumps(info).encode(), 600_000))
-    )
+    client.engine.run(heartbeat(0, HeartbeatRequest(worker, json.dumps(info).encode(), 600_000)))
 
 
 @pytest.mark.parametrize(

@@ -182,7 +182,8 @@ class PrefetchBuffer:
         Returns False if this consumer no longer holds the entry.
         """
         call = extend_visibility(entry.shard, self.consumer, [entry.received])
-        if self.retry_in_outage(self._engine.run, call) == 0:
+        lost = self.retry_in_outage(self._engine.run, call)
+        if lost:
             return False
         entry.since = monotonic()
         return True

@@ -242,7 +242,7 @@ class StepLimits:
         attempt.request.fence = self._run.claim.fence
         limiters = attempt.step.options.limits
         attempt.request.needs = [self._need(attempt, limiter) for limiter in limiters]
-        attempt.wait = await self._permits.ask(attempt.request, attempt.invite)
+        attempt.wait = await self._permits.ask(self._run.claim, attempt.request, attempt.invite)
         return attempt.wait is None
 
     def _need(self, attempt: LimitedAttempt, limiter: str) -> StepNeed:

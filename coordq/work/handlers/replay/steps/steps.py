@@ -296,8 +296,12 @@ class Steps:
     def extend_all_timeouts(self, seconds: float) -> None:
         """Gives the running steps more time. Any thread may call this."""
         if loop := self._loop_of_timeouts:
+            is_on_loop = asyncio._get_running_loop() is loop  # noqa: SLF001 - it does not raise
             for step in self.timeouts.copy():
-                loop.call_soon_threadsafe(self.extend_timeout, step, seconds)
+                if is_on_loop:  # An overdue timeout could fire before a callback.
+                    self.extend_timeout(step, seconds)
+                else:
+                    loop.call_soon_threadsafe(self.extend_timeout, step, seconds)
 
     def _step_limits(self) -> StepLimits:
         if self.limits is None:
@@ -456,6 +460,8 @@ class Steps:
         if step.workspace is not None and not step.scope.is_closed:
             await step.workspace.restore(None)
             await step.workspace.before_step(step.id, changes_files=step.options.changes_files)
+        if not step.options.is_record:
+            await run.backend.confirm_claim(run.claim)
         if step.scope.is_closed:
             raise await step.scope.unwind()
         if step.options.limits:

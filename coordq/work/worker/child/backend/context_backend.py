@@ -24,6 +24,7 @@ from coordq.base.ids import child_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import (
     BlobStoreUnavailable,
     CoordqError,
@@ -137,7 +138,7 @@ class ContextBackend:
         """The object that acquires and releases permits for steps with limits."""
         from coordq.work.worker.child.backend.step_permits import StepPermits
 
-        return StepPermits(self._send, self.spending.record)
+        return StepPermits(self._send, self.spending.record, self._executor.count_exclusive_step)
 
     def _send(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         return _retry_outages(self._engine.run, call)
@@ -147,6 +148,17 @@ class ContextBackend:
         await self.spending.close(timeout_s)
         if "permits" in vars(self):
             await self.permits.close(timeout_s)
+
+    async def confirm_claim(self, claim: Claim, /) -> None:
+        """Waits for Redis if the task may have been taken over. Stops the run if it was."""
+        if not self._executor.may_have_lost(claim):
+            return
+        shard = shard_of(claim.id)
+        key = keys.lease(keys.root(self._engine.namespace, shard))
+        with skip_replica_wait():
+            score = await _retry_outages(self._engine.execute, shard, "ZSCORE", key, claim.key)
+        if score is None:
+            await self._lost(claim)
 
     # -- Writing journal entries, checkpoints and output -------------------------------------------
 

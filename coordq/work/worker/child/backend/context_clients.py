@@ -9,12 +9,12 @@ import coordq
 from coordq.base import features
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.redis_url import RedisURL
+from coordq.work.worker.child.backend.redis_waits import (
+    REDIS_TIMEOUT_S,
+    RedisWaits,
+    WaitingAsyncEngine,
+)
 
-REDIS_TIMEOUT_S: Final = 10.0
-"""How long `ctx.client` waits for Redis before raising an error.
-
-The worker itself waits forever.
-"""
 _NAME: Final = "coordq:handler"
 
 
@@ -23,12 +23,14 @@ class ContextClients:
     """Creates clients for the worker's namespace, with the address and shards of its engine.
 
     Args:
+        waits: If given, calls wait for Redis without a timeout; see `redis_waits.py`.
         fallback: The worker's engine, used if Redis rejects the async client's connection.
     """
 
     address: RedisURL
     shards: int
     consensus: str | None = None
+    waits: RedisWaits | None = None
     fallback: AsyncEngine | None = None
     _async: coordq.AsyncClient | None = field(default=None, init=False)
     _sync: coordq.Client | None = field(default=None, init=False)
@@ -45,7 +47,11 @@ class ContextClients:
 
     def _get_async(self) -> coordq.AsyncClient:
         if self._async is None:
-            engine = AsyncEngine(self.address, redis_timeout_s=REDIS_TIMEOUT_S, name=_NAME)
+            engine = (
+                WaitingAsyncEngine(self.address, self.waits, name=_NAME)
+                if self.waits
+                else AsyncEngine(self.address, redis_timeout_s=REDIS_TIMEOUT_S, name=_NAME)
+            )
             engine.shards = self.shards  # The worker verified the shard count when it connected.
             if self.fallback is not None:
                 engine.fall_back_on(self.fallback)
@@ -55,11 +61,22 @@ class ContextClients:
     def _get_sync(self) -> coordq.Client:
         if self._sync is None:
             from coordq.engine.sync_engine import Engine
+            from coordq.work.worker.child.backend.waiting_engine import WaitingEngine
 
-            engine = Engine(self.address, redis_timeout_s=REDIS_TIMEOUT_S, name=_NAME)
+            engine = (
+                WaitingEngine(self.address, self.waits, name=_NAME)
+                if self.waits
+                else Engine(self.address, redis_timeout_s=REDIS_TIMEOUT_S, name=_NAME)
+            )
             engine.shards = self.shards
             self._sync = coordq.Client(engine, consensus=self.consensus)
         return self._sync
+
+    def stop_waiting(self) -> None:
+        """Gives later calls the usual timeout, so that an outage cannot hold up the exit."""
+        for client in (self._async, self._sync):
+            if client is not None:
+                client.engine.redis_timeout_s = REDIS_TIMEOUT_S
 
     async def close(self) -> None:
         """Closes any clients that were created."""

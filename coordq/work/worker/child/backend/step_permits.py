@@ -40,14 +40,19 @@ class StepPermits:
     Args:
         send: Sends a call, and retries while Redis is unreachable.
         record: Charges a run's spending to its task's limits.
+        count_exclusive: See `Executor.count_exclusive_step`.
     """
 
     def __init__(
         self,
         send: Callable[[Call[Any]], Coroutine[Any, Any, Any]],
         record: Callable[[Claim], Awaitable[None]],
+        count_exclusive: Callable[[Claim, int], None],
     ) -> None:
         self._send = send
+        self._count_exclusive = count_exclusive
+        self._exclusive: dict[str, Claim] = {}
+        """The claim of each step that holds the only permit of a limit, by permit."""
         self._record = record
         self._process = secrets.token_hex(8)
         self._tasks = BackgroundTasks()
@@ -58,7 +63,9 @@ class StepPermits:
         self._poller: asyncio.Future[None] | None = None
         self._is_closed = False
 
-    async def ask(self, request: StepRequest, on_turn: Callable[[], object]) -> StepWait | None:
+    async def ask(
+        self, claim: Claim, request: StepRequest, on_turn: Callable[[], object]
+    ) -> StepWait | None:
         """Requests a permit for a step, and returns None if it is granted.
 
         If the step must wait, returns a `StepWait`. `on_turn` is then called when the step should
@@ -75,6 +82,9 @@ class StepPermits:
                 self._poller = self._start(self._poll())
             return answer
         self._listeners.pop(request.ticket, None)
+        if answer.is_exclusive:
+            self._exclusive[request.permit] = claim
+            self._count_exclusive(claim, 1)
         for limiter in answer.unset:
             name, _, _ = unquote(limiter).partition(":")
             warn_once(
@@ -88,6 +98,7 @@ class StepPermits:
         self, claim: Claim, request: StepRequest, spent: Mapping[str, float], pause: Pause
     ) -> asyncio.Future[None]:
         """Releases a permit in the background."""
+        self._end_exclusive(request)
 
         async def record_and_release() -> None:
             if any(need.is_of_holder for need in request.needs):
@@ -103,6 +114,7 @@ class StepPermits:
     def withdraw(self, request: StepRequest) -> asyncio.Future[None]:
         """Ends the wait of a step that will not start, in the background."""
         self._listeners.pop(request.ticket, None)
+        self._end_exclusive(request)
         asking = self._asking.pop(request.permit, None)
 
         async def withdraw_after_answer() -> None:
@@ -112,6 +124,10 @@ class StepPermits:
             await self._send(calls.withdraw_step(request))
 
         return self._start(withdraw_after_answer())
+
+    def _end_exclusive(self, request: StepRequest) -> None:
+        if claim := self._exclusive.pop(request.permit, None):
+            self._count_exclusive(claim, -1)
 
     def park(self, requests: Sequence[StepRequest]) -> asyncio.Future[None]:
         """Lets the steps of a suspended run keep their places in the lines for permits.

@@ -147,8 +147,8 @@ class Slots:
     def add(self, claim: Claim) -> ActiveClaim:
         """Puts a claim into a free slot. Call `update_waiters` after a series of changes."""
         row = self._free_rows.pop()
-        # Record the claim in the table shared with the parent. The parent renews the lease, so the
-        # claim stays valid even if this child is blocked.
+        # Record the claim in the table shared with the parent. The parent then knows the claim,
+        # even if this child is blocked or dies.
         self._claim_table.write(row, claim.key.encode(), phase=ClaimPhase.WAITING)
         active = ActiveClaim(row, claim)
         self.active[claim.key] = active

@@ -264,11 +264,9 @@ class TaskConsumer:
         """Returns whether tasks may be claimed from the shard now.
 
         Claiming is not allowed while the child is starting or draining, or if the shard has not
-        answered a heartbeat for half a lease. While heartbeats are slow, only an idle child claims.
+        answered a heartbeat for half a lease.
         """
         if not self._context.options_applied[self.shard].is_set():
-            return False
-        if self._slots.in_use and self._context.claim_table.is_heartbeat_slow(self.shard):
             return False
         return self._open and consumer_rules.is_lease_fresh(
             unconfirmed_s=self._context.claim_table.unconfirmed_s(self.shard),
@@ -542,8 +540,8 @@ class TaskConsumer:
                 finished = await self._commit(connection, batch, request)
         finally:
             self._slots.release(reserved)
-        # Free the slots only after the commit. A claim's lease is renewed only while it has a slot,
-        # and must stay valid until Redis has the outcome.
+        # Free the slots only after the commit. The parent releases a claim that has no slot, and
+        # the claim must stay valid until Redis has the outcome.
         self._free_slots(batch, finished)
 
         tasks_seen = COULD_NOT_CLAIM

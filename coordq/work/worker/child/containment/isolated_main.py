@@ -33,6 +33,7 @@ from coordq.work.tasks.journal.api import get_journal
 from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.options.spec import read_spec
 from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.child.backend.redis_waits import CHECK_S, RedisWaits
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.event_loop import run_until_done
 from coordq.work.worker.child.containment.isolated_process import LENGTH, frame
@@ -151,7 +152,8 @@ async def _run(
     handler_state.wait_observer.set(lambda _, change, queue: pipe.send("wait", change, queue))
     # Parse the URL before the handler can change the environment or the working directory.
     address = parse(job["url"], namespace=job["namespace"])
-    clients = ContextClients(address, job["shards"], job["consensus"])
+    waits = RedisWaits()
+    clients = ContextClients(address, job["shards"], job["consensus"], waits)
     default_client.worker_clients.set(clients.get)
     executor = Executor(
         {handler.name: handler},
@@ -161,6 +163,11 @@ async def _run(
         result_max=job["result_max"],
         engine=lambda: clients.get(True).engine,
     )
+    waits.executor = executor
+    _extend_timeouts(waits)
+    # This process does not see the worker's heartbeats, so it asks Redis before each step.
+    executor.may_have_lost = lambda _: True
+    executor.on_exclusive_step = lambda change: pipe.send("exclusive-step", change)
     executor.draining = pipe.draining
     executor.threads.waits_only_for_clean_up = True
     executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
@@ -173,11 +180,17 @@ async def _run(
         _stop(executor, claim, pipe, reason), loop
     )
     outcome = await executor.run(claim)
+    clients.stop_waiting()
     await executor.close()
     await clients.close()
     if changes := metrics.changes({}):
         pipe.send("metrics", changes)
     return outcome
+
+
+def _extend_timeouts(waits: RedisWaits) -> None:
+    waits.loop.call_later(CHECK_S, _extend_timeouts, waits)
+    waits.extend_timeouts()
 
 
 def _claim(job: dict[str, Any]) -> Claim:

@@ -189,6 +189,8 @@ class IsolatedRun:
                     report_wait(change, queue)
                 case ["extends-timeout", seconds]:
                     self.run.extend_timeout(seconds)
+                case ["exclusive-step", change]:
+                    self.run.exclusive_steps += change
                 case ["metrics", changes]:
                     metrics.add_changes(changes)
                 case ["imported", seconds]:

@@ -72,14 +72,16 @@ class Execution:
         "claims",
         "ctx",
         "ended",
+        "exclusive_steps",
         "handler",
         "has_read_journal",
+        "has_waited_for_memory",
         "is_paused",
         "phase",
         "reason",
         "subprocesses",
         "task",
-        "waits_for_memory_until",
+        "waits_for_redis_until",
     )
 
     def __init__(self, claim: ClaimLike, handler: Handler, *, grace_s: float) -> None:
@@ -114,8 +116,11 @@ class Execution:
         self._grace_s = grace_s
         self._queued_at: float | None = None
         """When the run began waiting for a free thread, in monotonic seconds, or None."""
-        self.waits_for_memory_until = 0.0
-        """When the run's latest wait for free memory in Redis ends, in monotonic seconds."""
+        self.exclusive_steps = 0
+        """How many running steps hold the only permit of a limit."""
+        self.has_waited_for_memory = False
+        self.waits_for_redis_until = 0.0
+        """Until when the run's timeouts were extended for Redis, in monotonic seconds."""
         self._uncounted_s = 0.0
         """Waiting time that does not count towards the timeout, such as for a thread or a limit."""
         self._total_deadline = math.inf

@@ -197,6 +197,10 @@ class Executor:
         """Lets an isolated process tell its worker that the replay of a held task is complete."""
         self.on_extended_timeout: Callable[[float], None] = lambda _: None
         """Lets an isolated process report a timeout extension, in seconds, to its worker."""
+        self.on_exclusive_step: Callable[[int], None] = lambda _: None
+        """Lets an isolated process pass each change of `count_exclusive_step` to its worker."""
+        self.may_have_lost: Callable[[Claim], bool] = lambda _: False
+        """Returns whether another worker may have taken a task over without this one knowing."""
         self.draining = Drain()
         """Set when the worker has begun to shut down; see `Context.draining`."""
         self.shutdown_cause = outcomes.SHUTTING_DOWN
@@ -252,7 +256,7 @@ class Executor:
         return claim_key in self._running
 
     def extend_timeout(self, claim: CurrentClaim, seconds: float) -> None:
-        """Extends a run's timeout by the time spent waiting for a limit or for Redis memory."""
+        """Extends a run's timeout by the time spent waiting for a limit or for Redis."""
         run = self._running.get(claim.key)
         if run is not None and run.timeout_ms:
             run.extend_timeout(seconds)
@@ -265,28 +269,59 @@ class Executor:
             return math.inf
         return run.ctx.deadline - clock.monotonic()
 
+    def may_continue(self, claim: CurrentClaim) -> bool:
+        """Returns whether a claim runs here, and was not stopped or still has time to clean up."""
+        run = self._running.get(claim.key)
+        return run is not None and (run.reason is None or run.clean_up_left_s() > 0)
+
+    def wait_for_redis(self, claim: CurrentClaim, seconds: float) -> None:
+        """Keeps the next `seconds` from counting towards the timeouts of a run and its steps."""
+        if run := self._running.get(claim.key):
+            now = clock.monotonic()
+            # Several of the run's calls may be waiting for Redis at once. To avoid counting the
+            # same time twice, count only the part of this wait that does not overlap earlier waits.
+            new_s = now + seconds - max(now, run.waits_for_redis_until)
+            if new_s > 0:
+                run.waits_for_redis_until = now + seconds
+                self._extend_timeouts(run, new_s)
+
+    def extend_all_timeouts(self, seconds: float) -> None:
+        """Extends the timeouts of all runs and their steps."""
+        for run in self._running.values():
+            self._extend_timeouts(run, seconds)
+
+    def _extend_timeouts(self, run: Execution, seconds: float) -> None:
+        self.extend_timeout(run.claim, seconds)
+        # Also extend the timeout of every running step. The steps' writes are sent together, so
+        # Redis delays all of them.
+        if run.ctx is not None:
+            run_control.extend_step_timeouts(run.ctx, seconds)
+        if batch := self._batcher.runs.get(run.claim.key):
+            batch.extend_timeout(seconds)
+
     def _on_wait_for_memory(self, claim: CurrentClaim, seconds: float) -> bool:
         """Extends a run's timeouts while Redis is full. Returns False if the run must stop."""
         run = self._running.get(claim.key)
-        if run is None or (run.reason is not None and run.clean_up_left_s() <= 0):
+        if run is None or not self.may_continue(claim):
             return False
-        if not run.waits_for_memory_until:
+        if not run.has_waited_for_memory:
+            run.has_waited_for_memory = True
             _log.warning(
                 "%s (%s) waits until Redis has room. Run `coordq doctor`", claim.id, claim.name
             )
-        now = clock.monotonic()
-        # Several of the run's calls may be waiting for Redis at once. To avoid counting the same
-        # time twice, count only the part of this wait that does not overlap the earlier waits.
-        new_s = now + seconds - max(now, run.waits_for_memory_until)
-        run.waits_for_memory_until = now + seconds
-        self.extend_timeout(claim, new_s)
-        # Also extend the timeout of every running step. The steps' writes are sent together, so a
-        # full Redis delays all of them.
-        if run.ctx is not None:
-            run_control.extend_step_timeouts(run.ctx, new_s)
-        if batch := self._batcher.runs.get(claim.key):
-            batch.extend_timeout(new_s)
+        self.wait_for_redis(claim, seconds)
         return True
+
+    def count_exclusive_step(self, claim: CurrentClaim, change: int) -> None:
+        """Records that a step has taken (1) or given back (-1) the only permit of a limit."""
+        if run := self._running.get(claim.key):
+            run.exclusive_steps += change
+            self.on_exclusive_step(change)
+
+    def has_exclusive_step(self, claim: Claim) -> bool:
+        """Returns whether a run is in a step that was promised to run alone."""
+        run = self._running.get(claim.key)
+        return run is not None and run.exclusive_steps > 0
 
     def is_cleaning_up(self, claim_key: str) -> bool:
         """Returns whether the run of a claim was stopped, and has begun its clean-up steps."""

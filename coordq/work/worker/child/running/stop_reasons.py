@@ -10,7 +10,8 @@
   It does not clean up now.
 - `shutdown`: The worker is stopping. The task returns to its queue.
 - `writes-lost`: Redis has lost one of the run's writes. The task returns to its queue.
-- `lost`: The worker has lost the claim, or cannot renew its lease. The run has no outcome.
+- `lost`: The worker has lost the claim, or cannot renew its lease for a task that must run alone.
+  The run has no outcome.
 
 The last three reasons also interrupt any clean-up steps that are running.
 

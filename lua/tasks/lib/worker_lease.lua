@@ -1,0 +1,20 @@
+--[[
+tasks/lib/worker_lease: gives each worker one lease, under which all its claims live.
+
+ZSET worker-leases has the time at which each worker's lease ends. In ZSET lease, the score of a
+worker's claim is not a time but the worker's *score*, a hash of its name that lies far beyond any
+time. So Redis can count and list a worker's claims without another index.
+
+Any other score in ZSET lease is the time at which that claim's own lease ends. Outside agents have
+such claims, and so do the workers of releases up to 0.5.0.
+]]
+--- @include lib/clock
+local function worker_score(worker)
+  local hash = tonumber(string.sub(redis.sha1hex(worker), 1, 12), 16)
+  return string.format('%d', LEASE.FIRST_WORKER_SCORE + hash)
+end
+
+local function count_claims(worker)
+  local score = worker_score(worker)
+  return redis.call('ZCOUNT', KEYS[1] .. 'lease', score, score)
+end
