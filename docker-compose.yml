@@ -60,11 +60,11 @@ services:
     image: redis:7-alpine
     command:
       - redis-server
-      # Every write is on disk within a second; after a crash at most that second is lost.
+      # Every write is on disk before Redis answers, so a crash loses nothing.
       - --appendonly
       - "yes"
       - --appendfsync
-      - everysec
+      - always
       - --save
       - ""
       # A full Redis refuses new tasks and lets running ones finish. It must never drop keys.

@@ -496,6 +496,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "eviction-enabled": (
             "The server deletes keys when full. Set maxmemory-policy to noeviction."
         ),
+        "no-persistence": (
+            "A new namespace needs a server with an append-only file, a replica or snapshots. To "
+            "accept that a crash of Redis loses tasks, add durability=optional to the URL."
+        ),
         "server-too-old": (
             "The server is older than Redis 7.0. Upgrade it, or use the embedded server."
         ),

@@ -31,7 +31,9 @@ def coordq_runner() -> Iterator[InlineRunner]:
 @pytest.fixture(scope="session")
 def coordq_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of a private Redis that ends with the test run. Override it to use another one."""
-    url = f"embedded://{tmp_path_factory.mktemp('coordq')}"
+    from coordq.engine.embedded.data_dir import temporary_url
+
+    url = temporary_url(tmp_path_factory.mktemp("coordq"))
     # Hold a connection, because the embedded Redis stops when it has no clients.
     with coordq.connect(url):
         yield url

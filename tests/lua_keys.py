@@ -233,6 +233,8 @@ LUA_KEYS = {
     ),
     "marks:server": "The server that wrote the last mark, and its clock jumps: HASH.",
     "server-info": "A copy of INFO, if the server does not let scripts call it: STRING, expires.",
+    "marks:snapshots": "The last request for a snapshot: HASH, see engine/take_snapshot_turn.",
+    "change": "Never exists; see lib/count_change.",
     "data-losses": "The periods in which writes were lost: LIST, capped, expires.",
     "needs:<task_id>": (
         "Tasks whose records are kept because this task needs them: LIST, see tasks/lib/needs."

@@ -130,6 +130,7 @@ EXPECTED = {
     "schema-mismatch": ("SchemaMismatch", 5),
     "script-error": ("CoordqError", 1),
     "script-missing": ("CoordqError", 1),
+    "no-persistence": ("UnsafeServer", 5),
     "server-too-old": ("UnsafeServer", 5),
     "session-closed": ("Refused", 5),
     "session-full": ("Refused", 5),

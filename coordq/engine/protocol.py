@@ -35,6 +35,7 @@ from coordq.engine.redis_errors import (
     ignore_refused_command,
     translate,
 )
+from coordq.engine.snapshots import check_new_namespace
 from coordq.engine.wire import Greeting, pack, read_reply
 from coordq.errors import (
     CoordqError,
@@ -165,7 +166,7 @@ class AsyncAbstractEngine(EngineBase, ABC):
         await self._open_first(greeting)
         info, denied, layout = greeting.replies
         if isinstance(info, Exception):
-            await self._check_server()
+            info = await self._check_server()
         else:
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
@@ -174,6 +175,8 @@ class AsyncAbstractEngine(EngineBase, ABC):
             self.rights_checked.add(0)
             self.shards = hello.read(layout)
         else:
+            if isinstance(layout, list) and not is_stored:
+                await check_new_namespace(self, info)
             self.shards = await self.run(hello)
 
     async def greet(self) -> None:
@@ -181,10 +184,11 @@ class AsyncAbstractEngine(EngineBase, ABC):
         await self._check_server()
         self.shards = await self.run(schema.hello(self.address, self.durability))
 
-    async def _check_server(self) -> None:
+    async def _check_server(self) -> bytes | None:
         asked_ms = clock.now_ms()
-        info = await self.execute_if_allowed(0, "INFO")
+        info: bytes | None = await self.execute_if_allowed(0, "INFO")
         self._check_info(info, asked_ms=asked_ms)
+        return info
 
     def _check_info(self, info: bytes | None, *, asked_ms: int) -> None:
         schema.check(info, self.address)

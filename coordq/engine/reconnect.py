@@ -147,6 +147,8 @@ def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float 
     advice = "Check that it runs and that the address is right."
     if where.partition("://")[0].endswith(("+sentinel", "+cluster")):
         advice += " If a failover is under way, try again."
+    if where.startswith("embedded://"):
+        advice = "Check that its disk is not full, since the server stops if it cannot write."
     within = "" if redis_timeout_s is None else f" within {redis_timeout_s:g} s"
     raise RedisUnreachable(
         f"Redis at {where} did not answer{within}: {str(error).rstrip('.')}. {advice}", url=where

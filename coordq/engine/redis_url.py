@@ -84,6 +84,8 @@ class RedisURL:
     sentinel_options: dict[str, str] = field(default_factory=dict, repr=False)
     wants_durability: bool = False
     """Whether the URL has `durability=replicas`."""
+    accepts_loss: bool = False
+    """Whether the URL has `durability=optional`, which accepts a server without persistence."""
 
     @property
     def can_have_replicas(self) -> bool:
@@ -231,6 +233,8 @@ def wrong_url(address: RedisURL, finding: str, suggested_url: str) -> InvalidInp
         query["shards"] = str(address.shards)
     if address.wants_durability:
         query["durability"] = "replicas"
+    if address.accepts_loss:
+        query["durability"] = "optional"
     applies_by_prefix = {
         "ssl": suggested_url.startswith("rediss"),
         "sentinel": "+sentinel://" in suggested_url,
@@ -290,8 +294,11 @@ def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
     address = replace(_parse_server(url, scheme, query), namespace=namespace, shards=shards)
     if durability is None:
         return address
+    if durability == "optional":
+        return replace(address, accepts_loss=True)
     if durability != "replicas":
-        raise _invalid(url, "write durability=replicas, or use `coordq durability off`")
+        advice = "write durability=replicas or durability=optional, or use `coordq durability off`"
+        raise _invalid(url, advice)
     if not address.can_have_replicas:
         raise _invalid(url, f"{scheme}:// has no replicas, so leave out durability")
     return replace(address, wants_durability=True)

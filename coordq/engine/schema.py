@@ -66,6 +66,21 @@ def check_mode(fields: dict[str, str], address: RedisURL) -> None:
     raise wrong_url(address, "is a single server", f"{scheme}://{first_host}{path}")
 
 
+def how_to_set(name: str, value: str, fields: dict[str, str]) -> str:
+    """Returns a clause that says how to change a Redis setting so that it survives a restart.
+
+    CONFIG SET comes first, because a Redis that is restarted with a new `appendonly yes` ignores
+    its snapshot and starts empty.
+
+    Args:
+        fields: The server's INFO.
+    """
+    change = f"run `redis-cli config set {name} {value}`"
+    if file := fields.get("config_file"):
+        return f"{change}, and then `redis-cli config rewrite` or put `{name} {value}` in {file}"
+    return f"{change}, and add `--{name} {value}` to the command that starts Redis"
+
+
 def check(info: bytes | None, address: RedisURL) -> None:
     """Raises UnsafeServer if the server is too old or evicts keys. Also runs `check_mode`.
 
@@ -87,8 +102,8 @@ def check(info: bytes | None, address: RedisURL) -> None:
     if fields.get("maxmemory") != "0" and policy != "noeviction":
         raise UnsafeServer(
             f"The Redis at {address.shown} deletes keys when full (maxmemory-policy {policy}), and "
-            "would delete tasks. Choose noeviction in the settings of your Redis service, or run: "
-            "redis-cli config set maxmemory-policy noeviction",
+            "would delete tasks. Choose noeviction in the settings of your Redis service, or "
+            f"{how_to_set('maxmemory-policy', 'noeviction', fields)}.",
             code="eviction-enabled",
             policy=policy,
         )

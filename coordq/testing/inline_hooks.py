@@ -19,6 +19,7 @@ from coordq.base import handler_state, inline, settings
 from coordq.client import AsyncClient
 from coordq.connection import connect
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.embedded.data_dir import temporary_url
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import CoordqError, Refused
@@ -52,7 +53,7 @@ def _private_url() -> str:
         if os.getpid() == owner:  # a fork inherits this hook
             shutil.rmtree(folder, ignore_errors=True)
 
-    return f"embedded://{folder}"
+    return temporary_url(folder)
 
 
 @cache

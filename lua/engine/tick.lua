@@ -18,6 +18,7 @@ local scripts = {
   --- @embed agents/expire
   --- @embed durability/prepare_wait
   --- @embed engine/check_data_loss
+  --- @embed engine/take_snapshot_turn
   --- @embed schedules/declare
   --- @embed schedules/get
   --- @embed schedules/take_turn

@@ -29,5 +29,6 @@ local function run_once(arguments, run)
   -- Ignore an OOM error. It can occur only if the script has written nothing, and then a retry may
   -- safely run again.
   redis.pcall('SET', key, encode_reply(reply), 'PX', REPEAT.WINDOW_MS)
+  --- @include lib/count_change
   return reply
 end

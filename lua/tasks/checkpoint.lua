@@ -21,7 +21,7 @@ deleted when the task succeeds, or with its record.
 --- @include journal/lib/writes
 -- This no-op write lets the script keep writing at maxmemory. Memory use stays bounded, because
 -- each checkpoint replaces the task's previous one.
-redis.call('PERSIST', KEYS[1] .. 'lease')
+--- @include lib/count_change
 local write = read_write(ARG.member, ARG.write)
 record_write_spending(write)
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end

@@ -32,8 +32,8 @@ local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.no
 local is_kept = ARG.keep_ms ~= '0'
 
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
--- only if its first write needs memory, and PERSIST needs none.
-redis.call('PERSIST', KEYS[1] .. 'lease')
+-- only if its first write needs memory.
+--- @include lib/count_change
 local sent_us = redis.call('GET', nonce_key)
 if not sent_us then
   if is_kept and not waits.keep_signal(ARG.name, ARG.value, ARG.keep_ms) then return { 'full' } end

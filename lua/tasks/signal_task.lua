@@ -22,8 +22,8 @@ that waits for the signal, including the tasks of other callers.
 --- @include tasks/lib/finalize_task
 local nonce_key = KEYS[1] .. 'answer-nonce:' .. ARG.nonce
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
--- only if its first write needs memory, and PERSIST needs none.
-redis.call('PERSIST', KEYS[1] .. 'lease')
+-- only if its first write needs memory.
+--- @include lib/count_change
 if redis.call('EXISTS', nonce_key) == 1 then return 1 end
 
 local task = load_record(ARG.id)

@@ -85,6 +85,7 @@ if not task then return refusal end
 -- Store the nonce first, so that a full Redis rejects the signal. Redis rejects a script only if
 -- its first write needs memory.
 redis.call('SET', nonce_key, task.id .. ARG.digest, 'PX', ARG.nonce_ms)
+--- @include lib/count_change
 if dead_letter then unread.pass_on(dead_letter, task, unique) end
 unread.add(task, ARG.name, ARG.value, args)
 if task.id == new_id then unread.note_start(task) end

@@ -73,6 +73,7 @@ def test_an_admin_has_each_command_that_python_names(server: Server) -> None:
     }
     # AUTH needs no right, ACL is for `acl judge --apply`, DEBUG is a setting, READONLY an error
     sent = (named & flags_of_commands(server).keys()) - {"auth", "acl", "debug", "readonly"}
+    sent -= {"bgsave", "config"}  # Only users who have these rights ask for snapshots.
 
     assert sent - first_words("admin") == {"blmove", "watch"}
     assert sent <= first_words("admin", with_rq=True)

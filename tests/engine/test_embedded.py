@@ -184,7 +184,6 @@ def test_a_killed_server_comes_back_at_the_same_socket_with_its_data(data_dir: P
     """A `kill -9` of Redis costs nothing that was written out."""
     with attach(data_dir) as handle, connect_to(handle) as connection:
         dead, place = handle.pid, handle.socket
-        connection.config_set("appendfsync", "always")
         connection.set("kept", "1")
         kill_server(handle)
         ensure(handle)
@@ -264,7 +263,6 @@ def test_files_left_by_a_crash_do_not_prevent_a_start(data_dir: Path) -> None:
 def test_a_half_written_last_command_does_not_stop_the_server(data_dir: Path) -> None:
     """Power fails in the middle of a write; everything before it is good."""
     with attach(data_dir) as handle, connect_to(handle) as connection:
-        connection.config_set("appendfsync", "always")
         connection.set("kept", "1")
         kill_server(handle)
         [tail] = [*data_dir.glob("appendonlydir/*.incr.aof"), *data_dir.glob("appendonly.aof")]

@@ -62,17 +62,6 @@ def test_a_missing_file_is_left_to_redis(tmp_path: Path) -> None:
     assert append_only_file.describe_damage(tmp_path, "python") is None
 
 
-def test_unwritten_data_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The server was ended while its disk was full."""
-    (tmp_path / watchdog.UNWRITTEN).touch()
-
-    for _ in range(2):
-        append_only_file.report_unwritten_data(tmp_path)
-
-    assert caplog.text.count("could not write to its disk") == 1
-    assert (tmp_path / data_dir.LAST_LOSS).exists()
-
-
 @pytest.mark.parametrize("files", [[], [data_dir.VERSION, data_dir.LOG]], ids=["empty", "ours"])
 def test_an_open_directory_without_foreign_files_is_closed(
     tmp_path: Path, files: list[str]

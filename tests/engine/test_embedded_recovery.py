@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 import resource
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -14,9 +12,8 @@ import pytest
 
 import coordq
 from coordq import connect
-from coordq.engine.embedded import watchdog
 from coordq.engine.embedded.server import attach, ensure
-from coordq.errors import ReadOnly, RedisUnreachable
+from coordq.errors import RedisUnreachable
 from tests.engine.embedded_helpers import connect_to, is_gone, kill_server
 from tests.waiting import wait_until
 
@@ -65,7 +62,6 @@ def test_zeros_at_the_end_are_cut_off(data_dir: Path, caplog: pytest.LogCaptureF
     with attach(data_dir) as handle:
         for number, tail in enumerate(tails, 1):
             with connect_to(handle) as connection:
-                connection.config_set("appendfsync", "always")
                 connection.incr("kept")
             kill_server(handle)
             damaged = append(data_dir, tail)
@@ -85,7 +81,6 @@ def test_damage_in_the_middle_is_refused_with_a_command_that_works(data_dir: Pat
     """Somebody who has installed only coordq has no redis-check-aof."""
     with attach(data_dir) as handle:
         with connect_to(handle) as connection:
-            connection.config_set("appendfsync", "always")
             connection.set("kept", "1")
         kill_server(handle)
         damaged = append(data_dir, MULTI + SET + SET[:-4] + bytes(512) + SET)
@@ -107,49 +102,17 @@ def limit_files(pid: int, size: int) -> None:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
 
 
-def enqueue_on_a_full_disk_and_leave(directory: Path) -> tuple[int, str]:
-    """Returns the server's pid, and the id of a task that it has accepted but not written."""
-    url = f"embedded://{directory}"
-    with attach(directory) as handle, coordq.connect(url, redis_timeout=0) as client:
-        client.tasks.enqueue("job")
-        limit_files(handle.pid, file_of(directory).stat().st_size)
-        task_id = client.tasks.enqueue("job").id
-        with pytest.raises(ReadOnly, match="MISCONF"):
-            wait_until(lambda: not client.tasks.enqueue("job"), what="a refusal")
-    marker = directory / watchdog.UNWRITTEN
-    wait_until(lambda: marker.exists() or is_gone(directory), what="the watchdog's decision")
-    return handle.pid, task_id
-
-
 @needs_prlimit
-def test_the_server_stays_until_a_full_disk_has_room(
-    data_dir: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Redis acknowledges the first write that does not fit, and would drop it at its exit."""
-    pid, task_id = enqueue_on_a_full_disk_and_leave(data_dir)
-    marker = data_dir / watchdog.UNWRITTEN
-    marker.unlink()
-    wait_until(marker.exists, what="the watchdog's next look, so it did not stop the server")
+def test_a_write_that_the_disk_refuses_is_not_acknowledged(data_dir: Path) -> None:
+    """The server stops instead. Its successor has no size limit, like a disk with room again."""
+    with attach(data_dir) as handle, coordq.connect(f"embedded://{data_dir}") as client:
+        before = client.tasks.enqueue("job").id
+        limit_files(handle.pid, file_of(data_dir).stat().st_size)
 
-    limit_files(pid, resource.RLIM_INFINITY)
-    wait_until(lambda: is_gone(data_dir), what="the server to stop")
+        after = client.tasks.enqueue("job").id
 
-    with coordq.connect(f"embedded://{data_dir}") as client:
-        assert client.tasks.get(task_id).name == "job"
-    assert "may be lost" not in caplog.text
-
-
-@needs_prlimit
-def test_a_server_that_was_ended_on_a_full_disk_is_reported(
-    data_dir: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A reboot does not wait for room."""
-    pid, _ = enqueue_on_a_full_disk_and_leave(data_dir)
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: is_gone(data_dir), what="the watchdog to end")
-
-    with attach(data_dir):
-        assert "could not write to its disk" in caplog.text
+        assert after.encode() in file_of(data_dir).read_bytes()
+        assert client.tasks.get(before).name == "job"
 
 
 def test_a_repair_is_reported_as_a_possible_loss(data_dir: Path) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordq.engine.embedded import redis_binary, watchdog
-from coordq.engine.embedded.data_dir import default_path, prepare
+from coordq.engine.embedded.data_dir import default_path, prepare, temporary_url
 from coordq.engine.embedded.redis_binary import bundled_binary, find_binary
 from coordq.engine.embedded.server import attach, ensure
 from coordq.errors import RedisUnreachable
@@ -46,10 +46,16 @@ def test_only_the_owner_can_reach_the_server(data_dir: Path) -> None:
 
 
 def test_the_server_keeps_what_it_acknowledged(data_dir: Path) -> None:
-    """Append-only file on, synced every second, and no key is ever evicted."""
-    wanted = {"appendonly": "yes", "appendfsync": "everysec", "maxmemory-policy": "noeviction"}
+    """Append-only file on, synced before each answer, and no key is ever evicted."""
+    wanted = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
     with attach(data_dir) as handle, connect_to(handle) as connection:
         assert {name: connection.config_get(name)[name] for name in wanted} == wanted
+
+
+def test_a_temporary_server_does_not_wait_for_the_disk(data_dir: Path) -> None:
+    temporary_url(data_dir)
+    with attach(data_dir) as handle, connect_to(handle) as connection:
+        assert connection.config_get("appendfsync") == {"appendfsync": "everysec"}
 
 
 def test_an_empty_directory_is_made_private(data_dir: Path) -> None:

@@ -4,8 +4,8 @@ One server orders all calls, so they are linearizable as long as it loses no con
 script therefore checks that the server is not replicated and has an append-only file. `fake://` is
 accepted unchecked, for unit tests.
 
-The store is only as durable as the append-only file. With `appendfsync everysec`, which the
-embedded server uses, a crash can undo the writes of the last two seconds.
+The store is only as durable as the append-only file. The embedded server has `appendfsync always`.
+With `appendfsync everysec`, a crash can undo the writes of the last two seconds.
 """
 
 from __future__ import annotations

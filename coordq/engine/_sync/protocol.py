@@ -15,6 +15,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from coordq.base import clock, handler_state
 from coordq.engine import acl, schema, scripts, server_info
+from coordq.engine._sync.snapshots import check_new_namespace
 from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import skip_replica_wait
@@ -160,7 +161,7 @@ class AbstractEngine(EngineBase, ABC):
         self._open_first(greeting)
         info, denied, layout = greeting.replies
         if isinstance(info, Exception):
-            self._check_server()
+            info = self._check_server()
         else:
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
@@ -169,6 +170,8 @@ class AbstractEngine(EngineBase, ABC):
             self.rights_checked.add(0)
             self.shards = hello.read(layout)
         else:
+            if isinstance(layout, list) and not is_stored:
+                check_new_namespace(self, info)
             self.shards = self.run(hello)
 
     def greet(self) -> None:
@@ -176,10 +179,11 @@ class AbstractEngine(EngineBase, ABC):
         self._check_server()
         self.shards = self.run(schema.hello(self.address, self.durability))
 
-    def _check_server(self) -> None:
+    def _check_server(self) -> bytes | None:
         asked_ms = clock.now_ms()
-        info = self.execute_if_allowed(0, "INFO")
+        info: bytes | None = self.execute_if_allowed(0, "INFO")
         self._check_info(info, asked_ms=asked_ms)
+        return info
 
     def _check_info(self, info: bytes | None, *, asked_ms: int) -> None:
         schema.check(info, self.address)

@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from coordq.engine.embedded import data_dir, watchdog
+from coordq.engine.embedded import data_dir
 
 _BLOCK_BYTES: Final = 65_536
 _LINE_BYTES_MAX: Final = 32
@@ -52,19 +52,6 @@ def cut_trailing_zeros(directory: Path) -> None:
         size - content_size,
         copy,
     )
-
-
-def report_unwritten_data(directory: Path) -> None:
-    """Warns once if the previous server ended while it was waiting for room on the disk."""
-    marker = directory / watchdog.UNWRITTEN
-    if marker.exists():
-        _log.warning(
-            "the embedded server in %s was ended while it could not write to its disk, which was "
-            "probably full. The last writes that it accepted may be lost",
-            directory,
-        )
-        marker.touch()
-        marker.replace(directory / data_dir.LAST_LOSS)
 
 
 def describe_damage(directory: Path, python: str) -> str | None:

@@ -14,15 +14,11 @@ removes the socket and lock files.
 The watchdog is the server's parent process, so the server's PID cannot be reused unnoticed. On
 Linux, the server gets SIGTERM if the watchdog is killed.
 
-When the disk fills up, Redis may have acknowledged writes that are only in memory. Stopping Redis
-would lose them, so the watchdog waits until they are on disk.
-
 This file is run as a script with `python -I -S`, so it must import only the standard library.
 """
 
 from __future__ import annotations
 
-import _socket
 import _thread
 import contextlib
 import fcntl
@@ -40,7 +36,6 @@ START = "start.lock"
 CLIENTS = "clients.lock"
 SERVER = "server.lock"
 SOCKET = "redis.sock"
-UNWRITTEN = "unwritten"
 
 LINGER_S = 1.0
 PAUSE_S = 0.01
@@ -48,7 +43,6 @@ BUSY = 3
 """Exit code: another server holds `server.lock`."""
 
 _BUSY_TRIES = 100
-_ANSWER_TIMEOUT_S = 2
 _STOP_TIMEOUT_S = 10
 _PARENT_DEATH_SIGNAL = 1  # This is PR_SET_PDEATHSIG in Linux's prctl(2).
 
@@ -206,42 +200,11 @@ class _Watchdog:
         while True:
             self._until_unused()
             start = self._start_lock()
-            # Stop the server if its directory is gone, or if it still has no clients and all its
-            # data is on disk.
-            if start is None or (try_lock(self.clients) and not self._has_unwritten_data()):
+            # Stop the server if its directory is gone, or if it still has no clients.
+            if start is None or try_lock(self.clients):
                 self._stop()
                 self._clean_up_and_exit()
             unlock(start)
-
-    def _has_unwritten_data(self) -> bool:
-        """Returns whether the server has failed to write data to disk, as when the disk is full.
-
-        If so, this creates the marker file `unwritten`. Should the server then be killed, for
-        example by a reboot, the next start finds the marker and warns about lost data. The marker
-        is empty, so it usually fits on a full disk.
-        """
-        try:
-            status = self._persistence_status()
-        except OSError:
-            return False  # A dead or hung server will never save its data, so do not wait for it.
-        has_failed = b"aof_last_write_status:err" in status
-        with contextlib.suppress(OSError):
-            if has_failed:
-                os.close(os.open(self._file(UNWRITTEN), os.O_CREAT, 0o600))
-            else:
-                os.unlink(self._file(UNWRITTEN))  # noqa: PTH108
-        return has_failed
-
-    def _persistence_status(self) -> bytes:
-        """Returns the server's reply to `INFO persistence`. Raises OSError."""
-        with contextlib.closing(_socket.socket(_socket.AF_UNIX)) as connection:
-            connection.settimeout(_ANSWER_TIMEOUT_S)
-            connection.connect(self.socket)
-            connection.sendall(b"INFO persistence\r\nQUIT\r\n")
-            reply = b""
-            while part := connection.recv(4096):
-                reply += part
-            return reply
 
     def _wait_for_server(self) -> None:
         """Waits for the server to exit, then ends this watchdog if another server takes over.

@@ -14,7 +14,7 @@ from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.engine import keys
 from coordq.engine.codes import END_NOTICE
-from coordq.engine.schema import SCHEMA, read_info
+from coordq.engine.schema import SCHEMA, how_to_set, read_info
 from coordq.errors import CoordqError, RedisFull
 from coordq.interfaces.checks._sync.memory_parts import NEARLY_FULL, read_memory_parts
 from coordq.interfaces.checks.finding import CheckFinding, Grade, MemoryPart, finding
@@ -207,7 +207,8 @@ def _eviction(info: dict[str, str]) -> CheckFinding:
         return finding("eviction", "ok", message, policy=policy)
     message = (
         f"its maxmemory-policy is {policy}: with a maxmemory, Redis would delete tasks, and "
-        "coordq would refuse it. Run `redis-cli config set maxmemory-policy noeviction`"
+        "coordq would refuse it. To change that, "
+        f"{how_to_set('maxmemory-policy', 'noeviction', info)}"
     )
     return finding("eviction", "warn", message, policy=policy).with_title("Redis may evict keys")
 
@@ -248,8 +249,7 @@ def _persistence(info: dict[str, str]) -> CheckFinding:
         message = "Redis could not write its last snapshot. Check whether the disk is full"
         return finding("persistence", "bad", message)
     if info.get("aof_enabled") == "1":
-        message = "append-only file is on; a crash of the machine can lose the last second"
-        return finding("persistence", "ok", message, aof=True)
+        return finding("persistence", "ok", "append-only file is on", aof=True)
     # A snapshot exists only if the last save is later than the server's start. Before its first
     # snapshot, Redis reports its start time as the time of the last save.
     started_s = now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
@@ -257,9 +257,13 @@ def _persistence(info: dict[str, str]) -> CheckFinding:
     problem = (
         "only snapshots: a crash loses all later changes" if has_snapshot else "persistence is off"
     )
-    message = f"{problem}. Run `redis-cli config set appendonly yes`"
+    message = f"{problem}. {_append_only_advice(info)}"
     found = finding("persistence", "warn", message, aof=False)
     return found.with_title("A crash of Redis would lose tasks")
+
+
+def _append_only_advice(info: dict[str, str]) -> str:
+    return f"To turn on the append-only file, {how_to_set('appendonly', 'yes', info)}"
 
 
 def _replicas(info: dict[str, str]) -> CheckFinding:
@@ -273,7 +277,7 @@ def _replicas(info: dict[str, str]) -> CheckFinding:
         message = (
             f"{replicas} connected, but the primary has no append-only file. If it restarts empty "
             "or from an old snapshot before a failover, its replicas discard their data too. "
-            "Run `redis-cli config set appendonly yes`"
+            f"{_append_only_advice(info)}"
         )
         return finding("replicas", "warn", message, replicas=replicas)
     return finding("replicas", "ok", f"{replicas} connected", replicas=replicas)

@@ -17,6 +17,7 @@ from coordq._sync.client import Client
 from coordq.base import clock, settings
 from coordq.base.wording import did_you_mean
 from coordq.connection import connect
+from coordq.engine.embedded.data_dir import temporary_url
 from coordq.errors import InvalidInput, NotFound, invalid_agent
 from coordq.testing.inline_timers import Timers
 from coordq.testing.rehearsal.channel import Channel
@@ -111,7 +112,7 @@ def run_rehearsal(
             prefix="coordq-rehearsal-", ignore_cleanup_errors=True
         ) as folder,
         settings.overridden(dict.fromkeys(settings.OTHER_SERVERS)),
-        connect(f"embedded://{folder}", namespace="rehearsal") as client,
+        connect(temporary_url(folder), namespace="rehearsal") as client,
     ):
         return _Driver(client, target, answers).run(task, args, options)
 

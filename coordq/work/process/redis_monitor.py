@@ -21,6 +21,7 @@ from coordq.engine.data_loss import ClockStep
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError
+from coordq.work.process.snapshot_keeper import SnapshotKeeper
 
 PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 16.0
@@ -37,14 +38,16 @@ def start(engine: AsyncEngine, tasks: BackgroundTasks, *, name: str) -> None:
     """Starts one monitoring loop per shard, so that an unreachable shard blocks no other shard."""
     engine.loss_detector.process_name = name
     engine.loss_detector.start_watching(engine.shards)
+    snapshots = SnapshotKeeper(engine, tasks)
     for shard in range(engine.shards):
-        tasks.keep_running(partial(_watch, engine, shard))
+        tasks.keep_running(partial(_watch, engine, shard, snapshots))
 
 
-async def _watch(engine: AsyncEngine, shard: int) -> None:
+async def _watch(engine: AsyncEngine, shard: int, snapshots: SnapshotKeeper) -> None:
     pause_s = PAUSE_S
     had_marked = False
     while True:
+        snapshots.look(shard)
         try:
             has_marked = await check_shard(engine, shard)
         # Log at debug level only, because the heartbeat already reports Redis outages.

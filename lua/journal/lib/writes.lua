@@ -43,7 +43,9 @@ local function count_write(write, has_written)
   if write.serial == '0' then return end
   -- Start with a write that needs no memory, so that this works even at maxmemory. Once a script
   -- has made one write, Redis allows all its later writes.
-  if not has_written then redis.call('PERSIST', KEYS[1] .. 'lease') end
+  if not has_written then
+    --- @include lib/count_change
+  end
   local task_id = string.sub(write.member, 1, LENGTH.ID)
   local last_write = string.sub(write.member, LENGTH.ID + 2) .. ' ' .. write.serial
   redis.call('HSET', KEYS[1] .. 'journal:' .. task_id, 'last_write', last_write)

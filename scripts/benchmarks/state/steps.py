@@ -20,6 +20,7 @@ from benchmarks.tasks import Figures
 from benchmarks.workers import RunTimesFile, worker
 from coordq import Agent, Context, connect
 from coordq.base import clock
+from coordq.engine.embedded.data_dir import temporary_url
 
 STEPS: Final = 1_000
 CHUNKS: Final = 100
@@ -76,7 +77,7 @@ async def talk(ctx: Context, amount: int) -> None:
 def steps() -> Figures:
     """Measures a step of 1 kB early and late in a task, and the latency of output."""
     with TemporaryDirectory() as folder, closing(RunTimesFile(1)) as unused:
-        url = f"embedded://{folder}/redis"
+        url = temporary_url(f"{folder}/redis")
         with connect(url) as client, worker(url, unused, agents=Path(__file__)):
             client.tasks.run("async_steps", {"amount": 10}, wait_timeout=60)  # loads the scripts
             took = client.tasks.run("async_steps", {"amount": STEPS}, wait_timeout=600)

@@ -20,6 +20,7 @@ from benchmarks.state.steps import time_each
 from benchmarks.tasks import Figures
 from benchmarks.workers import RunTimesFile, worker
 from coordq import Agent, SyncContext, connect
+from coordq.engine.embedded.data_dir import temporary_url
 from coordq.integrations.any_agent import durable_models, durable_tool
 
 FOLDERS: Final = 250
@@ -88,7 +89,7 @@ def workspace() -> Figures:
         closing(RunTimesFile(1)) as unused,
         LocalProvider() as provider,
     ):
-        url = f"embedded://{folder}/redis"
+        url = temporary_url(f"{folder}/redis")
         with connect(url) as client, worker(url, unused, agents=Path(__file__)):
             ms = client.tasks.run("measure", {"model_url": provider.url}, wait_timeout=600)
     return {

@@ -1,0 +1,21 @@
+--[[
+engine/check_snapshot_rights: says whether the caller may ask for snapshots, without trying it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  {may_read, may_save, is_confined}
+         may_read     1 if the server has CONFIG GET, and the user may run it
+         may_save     1 if that is true of BGSAVE and CONFIG SET too
+         is_confined  1 if the user may not read keys outside its namespace, as with `coordq acl`
+]]
+local function is_allowed(...)
+  if not redis.acl_check_cmd then return true end
+  -- The check raises for a command that was renamed or removed.
+  local is_known, has_right = pcall(redis.acl_check_cmd, ...)
+  return is_known and has_right
+end
+
+local may_read = is_allowed('config', 'get', 'save')
+local may_save = is_allowed('bgsave') and is_allowed('config', 'set', 'save', '')
+local is_confined = not is_allowed('GET', 'another-key')
+return { may_read and 1 or 0, may_save and 1 or 0, is_confined and 1 or 0 }
