@@ -1,5 +1,6 @@
 """No file makes a command hang, fill the memory, or end with a traceback."""
 
+import gc
 import json
 import re
 import tomllib
@@ -75,6 +76,7 @@ def test_a_file_without_an_end_is_refused(shell: Shell, command: str) -> None:
 def test_deep_payloads_are_refused(shell: Shell, tmp_path: Path, command: str) -> None:
     """A RecursionError is not a ValueError."""
     (tmp_path / "a").write_text("[" * 500_000)
+    gc.collect()  # A finalizer of an earlier test's garbage would fail at the recursion limit.
 
     assert "JSON" in error_of(shell, command, tmp_path / "a")
 

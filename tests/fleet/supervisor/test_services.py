@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 
 import pytest
 
@@ -73,7 +72,7 @@ def test_the_reclaimer_wakes_for_the_next_lease(redis_url: str, client: Client) 
     shard.claim_by_id(shard.enqueue(), lease_ms=3_600_000)
     assert run_round(redis_url, client, reclaimer) == IDLE_S
 
-    shard.claim_by_id(shard.enqueue(), lease_ms=500)
+    shard.claim_by_id(shard.enqueue(), claimant="w2/1:a", lease_ms=500)
 
     assert run_round(redis_url, client, reclaimer) < IDLE_S or reclaimer.counts["recovered"]
 
@@ -196,10 +195,10 @@ async def test_a_spawner_takes_no_claims_back_right_after_redis_was_away(
     async with connect_async(url) as spawner:
         term = LeadershipTerm(spawner.engine, name="shop", epoch=0)
 
-        fallback._answered_s[0] = -math.inf, -math.inf  # it answered long ago
+        shard.execute("HSET", shard.key("outage"), "watched", 1)  # Redis answered long ago
         await fallback.run_on_shard(term, 0)
         assert shard.queue().running == SMALL_PAGE
 
-        fallback._answered_s[0] = -math.inf, math.inf  # it has answered all the time
+        shard.execute("DEL", shard.key("reclaim-grace"))
         assert await fallback.run_on_shard(term, 0) == 0
         assert shard.queue().running == 0

@@ -685,7 +685,7 @@ def list_ready_routes(shard: ShardClient) -> tuple[Call[Any], Check]:
 def list_external_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It only reads."""
     shard.enqueue()
-    (held,) = shard.claim(1).claims
+    (held,) = shard.claim(1, claimant="ada:a").claims
 
     def check(holders: Any) -> None:
         assert list(holders) == [held.key.encode()]

@@ -14,6 +14,8 @@ from tests.work.limits.limit_helpers import enqueue_limited, get_limit, pass_tim
 from tests.work.limits.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
+GRANTED = step_calls.Granted(is_exclusive=True, unset=[])
+
 
 @case
 def set_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
@@ -260,7 +262,7 @@ def start_step(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(answer: Any) -> None:
         view = get_limit(shard, "openai")
-        assert (answer, view.running, view.spent) == (step_calls.Granted([]), 1, 100)
+        assert (answer, view.running, view.spent) == (GRANTED, 1, 100)
 
     return step_calls.start_step(first, "process"), check
 
@@ -295,7 +297,7 @@ def poll_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(step_calls.end_step(first, {}, step_calls.Pause()))
 
     def check(_: Any) -> None:
-        assert shard.run(step_calls.start_step(second, "process")) == step_calls.Granted([])
+        assert shard.run(step_calls.start_step(second, "process")) == GRANTED
 
     return step_calls.poll_steps("process"), check
 

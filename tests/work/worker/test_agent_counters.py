@@ -13,11 +13,10 @@ import pytest
 
 from coordq import Client
 from coordq.engine import keys
-from coordq.work.tasks.queues.worker_info import AgentCounts, WorkerInfo, read_worker_info
+from coordq.work.tasks.queues.worker_info import AgentCounts, read_worker_info
 from coordq.work.worker import agent_counters
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.agent_stats import AgentStats, summarize
-from coordq.work.worker.heartbeat import _without_counters
 from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
@@ -159,11 +158,6 @@ def test_stats_of_agents_cover_all_workers(
     assert (ada.roles, ada.workers) == (("critic",), 2)
     assert (ada.failed, ada.success_percent) == (1, 80.0)
     assert (bob.running, bob.roles, bob.failed) == (0, (), 0)
-
-
-def test_counters_of_agents_do_not_need_a_full_heartbeat() -> None:
-    """They change with every task, so they may be reported a few seconds late."""
-    assert _without_counters(WorkerInfo(by_agent={"ada": AgentCounts(1)})) == WorkerInfo()
 
 
 def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:

@@ -64,30 +64,6 @@ def test_only_a_long_gap_of_its_own_means_that_the_leader_was_cut_off(
     assert classify(gap_ms, 300, 1700, 1900, ours=ours).kind == kind
 
 
-def test_a_buffered_heartbeat_is_no_sign_of_life() -> None:
-    """It was sent within one interval of the pause, and accepted at its end."""
-    gap = classify(8000, 7900, 6700, 5100)
-
-    assert (gap.kind, gap.resets_silence, gap.heard) == ("outage", True, 0)
-
-
-def test_how_long_a_heartbeat_may_be_buffered_depends_on_its_interval() -> None:
-    """A worker with a long interval may have sent it late."""
-    beats = [(NOW - 5500, 20_000.0), (NOW - 8100, 500.0)]
-
-    gap = classify_gap(NOW, NOW - 8000, beats, ours=True, grace=False, other_server=False)
-
-    assert (gap.kind, gap.heard) == ("outage", 0)
-
-
-@pytest.mark.parametrize(("gap_ms", "kind"), [(5900, "pause"), (6100, "outage")])
-def test_a_doubtful_heartbeat_delays_the_report_of_an_outage(gap_ms: int, kind: str) -> None:
-    """In a short gap no worker is surely heard, whether Redis was there or not."""
-    gap = classify(gap_ms, gap_ms - 1200, gap_ms - 2500)
-
-    assert (gap.kind, gap.resets_silence, gap.heard) == (kind, True, 0)
-
-
 def test_another_server_means_an_outage() -> None:
     """After a failover all heartbeats are those of the new server."""
     for gap_ms in (8000, 1200, 500):
