@@ -56,7 +56,7 @@ end
 local run_id = field('run_id:')
 local stored = redis.call('HMGET', key, 'run', 'asked_ms', 'changes', 'cpu_ms', 'lifted')
 local is_first = stored[1] ~= run_id
-local asked_ms = not is_first and tonumber(stored[2]) or 0
+local asked_ms = tonumber(stored[2]) or 0
 local is_lifted = stored[5] == run_id
 local has_failed = field('rdb_last_bgsave_status:') ~= 'ok'
 local saved_s = number('rdb_last_save_time:')
@@ -97,18 +97,24 @@ local function pause_ms(cpu_ms)
   return math.max(COST_FACTOR * math.max(work_ms, elapsed_ms), has_failed and RETRY_MS or 0)
 end
 
+local function is_at_risk()
+  return field('aof_enabled:') == '0' and field('connected_slaves:') == '0'
+end
+
+local function is_saved(changes)
+  return not is_first and changes == tonumber(stored[3]) and saved_s >= math.floor(asked_ms / 1000)
+end
+
 -- The process that turned the setting off has died, or Redis itself has ended a series of failures.
 if is_lifted and not has_failed and not is_saving() then return reply('restore') end
-local is_at_risk = field('aof_enabled:') == '0' and field('connected_slaves:') == '0'
-if not is_at_risk or is_skipped() then return reply(is_lifted and 'wait' or 'none') end
+if not is_at_risk() or is_skipped() then return reply(is_lifted and 'wait' or 'none') end
 if is_saving() then return reply('wait') end
 
 info = info .. read_sections('commandstats', 'cpu', 'stats')
 local changes = count_changes()
 local cpu_ms =
   math.floor(1000 * (number('used_cpu_sys_children:') + number('used_cpu_user_children:')))
-local is_saved = changes == tonumber(stored[3]) and saved_s >= math.floor(asked_ms / 1000)
-if is_saved and not is_first then return reply('wait') end
+if is_saved(changes) then return reply('wait') end
 if math.abs(now - asked_ms) < pause_ms(cpu_ms) then return reply('wait') end
 -- This write works even at maxmemory. It fails if Redis already rejects writes, which is not for
 -- coordq to change.

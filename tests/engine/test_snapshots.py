@@ -93,7 +93,7 @@ def test_the_advice_of_doctor_keeps_the_tasks_through_a_restart(
 ) -> None:
     def check_persistence() -> dict[str, str]:
         checks = json.loads(Shell(server.url, "main")("doctor", "--json").stdout)["checks"]
-        return next(one for one in checks if one["check"] == "persistence")
+        return next(dict(one) for one in checks if one["check"] == "persistence")
 
     with UsersServer(server_binary, has_file=has_file, **STOCK) as server:
         with connect(server.url) as client:
