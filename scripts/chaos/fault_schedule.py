@@ -21,6 +21,12 @@ GAP_S: Final = 0.1
 CLOCK_STEP_S: Final = (60.0, 7200.0)
 REPLICAS_HIT: Final = (1.0, 2.4)
 """It is rounded, so two faults of three hit both replicas."""
+UNCONFIRMED_MAX_S: Final = 2.0
+"""Replicas lag or are cut off for at most so long before their primary dies, whatever the lease. By
+default, calls continue without them after five seconds, and a failover then loses writes."""
+LONG_PAUSE: Final = "long-pause"
+WITNESSES_LEAD_S: Final = 1.5
+"""So long before a long pause, the runs that have to outlast it are sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +39,7 @@ class FaultKind:
     the wall clock of a worker or producer; agent: the one that is absent; voters: the store;
     container: whichever worker claims a certain task."""
     weight: int
+    """0 for a kind that is not drawn, but planned by `long_pauses`."""
     hold: tuple[float, float]
     """How long it lasts, from and to, in leases of a worker."""
     amount: tuple[float, float] = (0.0, 0.0)
@@ -78,6 +85,7 @@ KINDS: Final = (
     FaultKind("swap-stand-in", "agent", 3, (0.5, 2.5), effect="another acts for the absent agent"),
     FaultKind("purge-dead-letters", "redis", 3, (0, 0), effect="an operator purges all of them"),
     FaultKind("redis-pause", "redis", 3, (0.1, 1.2), effect="SIGSTOP, then SIGCONT"),
+    FaultKind(LONG_PAUSE, "redis", 0, (0, 0), effect="the same for so many seconds, under runs"),
     FaultKind(
         "redis-kill",
         "redis",
@@ -140,7 +148,8 @@ class Targets:
         return [
             kind
             for kind in KINDS
-            if (not kind.engines or self.engine in kind.engines)
+            if kind.weight
+            and (not kind.engines or self.engine in kind.engines)
             and self.names(kind.target)
             and (not self.only or kind.name in self.only)
         ]
@@ -178,6 +187,16 @@ def schedule(seed: int, amount: int, *, duration_s: float, targets: Targets) -> 
     return tuple(sorted(faults, key=lambda fault: (fault.at_s, fault.number)))
 
 
+def long_pauses(seed: int, pauses_s: Sequence[float], *, duration_s: float) -> tuple[Fault, ...]:
+    """Returns a pause of each length, in any order, at equal distances within `duration_s`."""
+    lengths_s = random.Random(seed).sample(pauses_s, len(pauses_s))
+    distance_s = duration_s / (len(pauses_s) + 1)
+    return tuple(
+        Fault(number, LONG_PAUSE, "redis", (number + 1) * distance_s, WITNESSES_LEAD_S, length_s)
+        for number, length_s in enumerate(lengths_s)
+    )
+
+
 def _kinds(rng: random.Random, kinds: Sequence[FaultKind]) -> Iterator[FaultKind]:
     first = list(kinds)
     rng.shuffle(first)
@@ -203,6 +222,8 @@ def _fault(
     rng: random.Random, number: int, kind: FaultKind, target: str, *, at_s: float, lease_s: float
 ) -> Fault:
     hold_s = rng.uniform(*kind.hold) * lease_s
+    if kind.name in FAILOVERS:
+        hold_s = min(hold_s, UNCONFIRMED_MAX_S)
     amount = rng.uniform(*kind.amount)
     if kind.name == "clock-jump" and rng.random() < 0.5:
         amount = -amount

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
-from chaos.fault_schedule import Fault
+from chaos.fault_schedule import LONG_PAUSE, Fault
+from chaos.history.history import FaultSpan
+from chaos.history.journal import monotonic_ms
 from chaos.replication_faults import STAGES
 from chaos.system import process_tree, redis_servers
 from chaos.system.replicated_redis import ReplicatedSetup
 from chaos.system.system_under_test import DRAIN_S, RestartableProcess, SystemUnderTest
 from chaos.workload.containers import HOG, NEIGHBOUR
 from chaos.workload.listeners import STAND_INS
+from chaos.workload.witnesses import send_witnesses
 from coordq.base import clock
 from coordq.base.ids import new_id
 from coordq.errors import CoordqError, TaskNotFound
@@ -26,6 +30,8 @@ KILL_AFTER_S: Final = DRAIN_S * 3
 NEIGHBOURS: Final = (NEIGHBOUR,) * 3
 HOG_MAX_S: Final = 300.0
 SETTLE_MAX_S: Final = 120.0
+OUTLAST_LEASES: Final = 2
+"""Runs continue for so long after a long pause, and so beyond its grace period."""
 
 
 @dataclass(slots=True)
@@ -38,6 +44,8 @@ class InjectedFault:
     at_ms: int
     """When, in milliseconds since 1970."""
     undo: Undo
+    pid: int | None
+    """See `FaultSpan`."""
     undone_ms: int = 0
     """0 while the fault goes on."""
 
@@ -46,6 +54,11 @@ class InjectedFault:
         if not self.undone_ms and self.undo():
             self.undone_ms = clock.now_ms()
         return self.undone_ms > 0
+
+    @property
+    def span(self) -> FaultSpan:
+        """What the checks know of it."""
+        return FaultSpan(self.fault.kind, self.pid, self.at_ms, self.undone_ms)
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""
@@ -62,12 +75,25 @@ class InjectedFault:
 def inject(system: SystemUnderTest, fault: Fault) -> InjectedFault:
     """Carries out a fault. A target that has ended or is away is spared, and the result says so."""
     at_ms = clock.now_ms()
+    pid = _pid_of_target(system, fault)
     try:
         target, undo = _INJECTORS[fault.kind](system, fault)
     except (OSError, CoordqError) as error:
         target = f"nothing: {error}"
         undo = _do_nothing
-    return InjectedFault(fault, target, at_ms, undo)
+    return InjectedFault(fault, target, at_ms, undo, pid)
+
+
+def _pid_of_target(system: SystemUnderTest, fault: Fault) -> int | None:
+    if fault.target == "redis":
+        return None
+    process = system.processes.get(fault.target)
+    if process is None or process.kind != "worker":
+        return 0
+    if not fault.kind.endswith("-child"):
+        return process.pid
+    children = process.tree()[1:]
+    return children[fault.number % len(children)] if children else 0
 
 
 def _do_nothing() -> bool:
@@ -102,10 +128,9 @@ def _kill(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
 
 def _kill_child(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     process = _process(system, fault)
-    children = process.tree()[1:]
-    if not children:
+    pid = _pid_of_target(system, fault)
+    if not pid:
         return f"{process.name}, which had no child", _do_nothing
-    pid = children[fault.number % len(children)]
     process_tree.signal_all([pid], signal.SIGKILL)
     return f"{process.name}.{process.pid} child {pid}", _do_nothing
 
@@ -135,8 +160,8 @@ def _stop(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     process = _process(system, fault)
     pids = process.tree()
     if fault.kind == "stop-child":
-        children = pids[1:]
-        pids = [children[fault.number % len(children)]] if children else []
+        child = _pid_of_target(system, fault)
+        pids = [child] if child else []
     process_tree.signal_all(pids, signal.SIGSTOP)
 
     def resume() -> bool:
@@ -238,6 +263,39 @@ def _pause_redis(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     return f"redis {server.pid}", _until_settled(system, fault, resume)
 
 
+def _pause_under_runs(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
+    """Sends runs that outlast the pause, and stops Redis when they have had time to begin.
+
+    Two pauses of three also stop the replicas. Otherwise one of these takes over, and the old
+    primary wakes up much later with the calls that it had received.
+    """
+    redis = system.redis
+    servers = [redis.master()]
+    if isinstance(redis, ReplicatedSetup) and fault.number % 3:
+        servers += redis.others(servers[0])
+    run_s = fault.hold_s + fault.amount + OUTLAST_LEASES * system.settings.lease_s
+    with suppress(CoordqError):  # the report shows if no run has outlasted the pause
+        send_witnesses(system.client, system.folder, monotonic_ms() + round(run_s * 1000))
+
+    def pause() -> Iterator[None]:
+        pids = [server.pid for server in servers]
+        process_tree.signal_all(pids, signal.SIGSTOP)
+        until_s = clock.monotonic() + fault.amount
+        while clock.monotonic() < until_s:
+            yield
+        process_tree.signal_all(pids, signal.SIGCONT)
+
+    names = ", ".join(server.folder.name for server in servers)
+    return names, _until_settled(system, fault, partial(_has_ended, pause()))
+
+
+def _has_ended(stages: Iterator[None]) -> bool:
+    """Runs the next stage of a fault, if there is one."""
+    for _ in stages:
+        return False
+    return True
+
+
 def _kill_redis(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     server = system.redis.master()
     server.kill()
@@ -256,19 +314,14 @@ def _disturb_replication(system: SystemUnderTest, fault: Fault) -> tuple[str, Un
     primary = redis.master()
     stages = STAGES[fault.kind](redis, primary, fault)
     next(stages, None)
-
-    def go_on() -> bool:
-        for _ in stages:
-            return False
-        return True
-
-    return f"the group of {primary.folder.name}", _until_settled(system, fault, go_on)
+    undo = _until_settled(system, fault, partial(_has_ended, stages))
+    return f"the group of {primary.folder.name}", undo
 
 
 def _until_settled(system: SystemUnderTest, fault: Fault, undo: Undo) -> Undo:
     """Lets a fault last until all servers have recovered, so that only one fails at a time."""
     system.redis_available = False
-    deadline = clock.monotonic() + fault.hold_s + SETTLE_MAX_S
+    deadline = clock.monotonic() + fault.hold_s + fault.amount + SETTLE_MAX_S
 
     def settle() -> bool:
         system.redis_available = undo() and system.redis.is_settled()
@@ -351,6 +404,7 @@ _INJECTORS: Final[dict[str, Callable[[SystemUnderTest, Fault], tuple[str, Undo]]
     "stop-supervisor": _stop,
     "stale-leader": _stale_leader,
     "redis-pause": _pause_redis,
+    LONG_PAUSE: _pause_under_runs,
     "redis-kill": _kill_redis,
     "redis-full": _redis_command("CONFIG", "SET", "maxmemory", "1"),
     "redis-script-flush": _redis_command("SCRIPT", "FLUSH"),

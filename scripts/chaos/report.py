@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +13,7 @@ from chaos.checks.checker import CheckResult
 from chaos.checks.messages import count_proven
 from chaos.checks.ordered_keys import count_chances_to_overtake
 from chaos.checks.violation import Violation
+from chaos.fault_schedule import LONG_PAUSE
 from chaos.faults import InjectedFault
 from chaos.history.agent_run_history import AgentRun
 from chaos.history.bus_history import ListenerRun
@@ -104,6 +105,7 @@ def make_report(
         settings.engine,
         Counter(injection.fault.kind for injection in injected),
         _figures(history, result)
+        | _pause_figures(history, injected)
         | _recovery(history, injected)
         | {"replies lost on purpose": dropped_replies, "seconds": round(seconds, 1)},
         result.violations,
@@ -194,19 +196,41 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "committed twice": by_rule["ended-twice"],
         "committed stale": by_rule["stale-fence"],
         "stuck": by_rule["stuck"],
+        "repeated without a cause": by_rule["repeated"],
         "violations": len(result.violations),
         **_failover_figures(history, result),
     }
 
 
 def _failover_figures(history: History, result: CheckResult) -> dict[str, int]:
-    """With the setting, a replaced primary still has writes whose callers were kept waiting."""
+    """With durability, a replaced primary still has writes whose callers were kept waiting."""
     name = "unconfirmed writes discarded" if history.is_durable else "writes lost by failovers"
     return {
         "failovers": history.failovers,
         name: len(history.lost.writes),
         "findings that lost writes explain": len(result.excused),
         "of them acknowledged tasks missing": sum(one.rule == "lost" for one in result.excused),
+    }
+
+
+def _pause_figures(history: History, injected: Sequence[InjectedFault]) -> dict[str, int]:
+    """Counts the runs that began before a long pause, and ended well after it."""
+    pauses = [
+        (one.at_ms - history.offset_ms + one.fault.hold_s * 1000, one.fault.amount * 1000)
+        for one in injected
+        if one.fault.kind == LONG_PAUSE
+    ]
+
+    def count(runs: Iterable[TaskRun | ListenerRun]) -> int:
+        return sum(
+            run.outcome == "done" and run.began_ms < began_ms < run.ended_ms - length_ms
+            for run in runs
+            for began_ms, length_ms in pauses
+        )
+
+    return {
+        "tasks that outlasted a pause": count(history.runs.values()),
+        "listeners that outlasted a pause": count(history.bus.runs),
     }
 
 

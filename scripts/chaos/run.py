@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.checks.checker import check
-from chaos.fault_schedule import Fault
+from chaos.fault_schedule import LONG_PAUSE, Fault
 from chaos.faults import InjectedFault, inject
 from chaos.history.final_state import find_refused_flows, read_final_state, read_steps_in_limits
 from chaos.history.history import read_history
@@ -75,14 +75,16 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     say("everything has ended; reading the journals")
     history = read_history(folder)
     history.final_state = final_state
+    history.faults = [injection.span for injection in runner.injected]
+    history.lease_s = settings.lease_s
     history.failovers = failovers
     history.live_pids = live_pids
     history.unexpected_exits = exits
     history.is_durable = settings.is_durable
     history.offset_ms = _clock_offset_ms()
     # together with the journals this is everything that the checks look at
-    state = pickle.dumps((final_state, live_pids, history.offset_ms, history.is_durable))
-    (folder / "final-state.pickle").write_bytes(state)
+    state = (final_state, live_pids, history.offset_ms, history.is_durable, history.faults)
+    (folder / "final-state.pickle").write_bytes(pickle.dumps(state))
     report = make_report(
         settings,
         history,
@@ -153,6 +155,8 @@ class _ScheduleRunner:
         self._say = say
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
+        self._origin = 0.0
+        """The moment from which the schedule counts. Each long pause moves it."""
         self._looked_at = 0.0
         self._progress = (-1, -1, -1)
         self._progress_at = 0.0
@@ -161,10 +165,10 @@ class _ScheduleRunner:
     def run(self) -> None:
         """Injects all faults, then waits until all work has ended, or nothing ends any more."""
         self._system.start_producers()
-        began = clock.monotonic()
+        began = self._origin = clock.monotonic()
         for fault in self._schedule:
             self._call_at(began + fault.at_s, partial(self._begin, fault))
-        while self._queue or clock.monotonic() < began + self._system.settings.load_s:
+        while self._queue or clock.monotonic() < began + self._system.settings.total_s:
             self._tick()
         self._system.end_state_workload()
         self._progress_at = clock.monotonic()
@@ -187,11 +191,20 @@ class _ScheduleRunner:
         time.sleep(max(0.0, min(TICK_S, until - clock.monotonic())))
 
     def _begin(self, fault: Fault) -> None:
-        """Injects a fault, once the previous fault of its target has been undone."""
+        """Injects a fault, once the previous fault of its target has been undone.
+
+        The schedule stands still during a long pause. Otherwise a fault would hit each worker
+        meanwhile, and excuse whatever the pause does to its runs.
+        """
+        if (due := self._origin + fault.at_s) > clock.monotonic():
+            self._call_at(due, partial(self._begin, fault))
+            return
         busy = (injection.fault.target for injection in self.injected if not injection.undone_ms)
         if fault.target in busy:
             self._call_at(clock.monotonic() + RETRY_S, partial(self._begin, fault))
             return
+        if fault.kind == LONG_PAUSE:
+            self._origin += fault.amount
         injected = inject(self._system, fault)
         self.injected.append(injected)
         self._call_at(clock.monotonic() + fault.hold_s, partial(self._end, injected))

@@ -34,6 +34,11 @@ def names(text: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in text.split(",") if name.strip())
 
 
+def durations(text: str) -> tuple[float, ...]:
+    """Converts "5,1m" to seconds."""
+    return tuple(map(seconds, names(text)))
+
+
 def make_parser() -> argparse.ArgumentParser:
     """The options; `dest` is the name of the field of ChaosSettings."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -44,10 +49,11 @@ def make_parser() -> argparse.ArgumentParser:
     add("--no-state", dest="state", action="store_false", help="no shared plan and no memory")
     add("--faults", type=int, default=40, help="how many; %(default)s")
     add("--failovers", type=int, default=0, help="so many more faults that are failovers")
+    add("--pauses", dest="pauses_s", type=durations, default="5", help="long ones of Redis: 5,90")
     add("--seed", type=int, help="the same seed plans the same faults; random by default")
     add("--engine", choices=ENGINES, default="single", help="how Redis runs; %(default)s")
     add("--consensus", action="store_true", help="three voters elect the leader, and fail too")
-    add("--durability", choices=DURABILITY, default="primary", help="in the URLs; %(default)s")
+    add("--durability", choices=DURABILITY, default="default", help="off excuses lost writes")
     add("--shards", type=int, default=2, help="how many; %(default)s")
     add("--workers", type=int, default=3, help="how many; %(default)s")
     add("--supervisors", type=int, default=2, help="how many; %(default)s")

@@ -7,13 +7,21 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from chaos.fault_schedule import BY_NAME, FAILOVERS, Fault, Targets, schedule
+from chaos.fault_schedule import (
+    BY_NAME,
+    FAILOVERS,
+    LONG_PAUSE,
+    Fault,
+    Targets,
+    long_pauses,
+    schedule,
+)
 from chaos.planted_bugs import BUGS
 from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
 
 ENGINES: Final = ("single", "sentinel", "cluster")
-DURABILITY: Final = ("primary", "replicas")
+DURABILITY: Final = ("default", "replicas", "off")
 FAULT_EVERY_S: Final = 1.3
 FAILOVER_EVERY_S: Final = 12.0
 RATE: Final = 220.0
@@ -29,6 +37,8 @@ class ChaosSettings:
     faults: int = 40
     failovers: int = 0
     """Failovers of all kinds, on top of `faults`."""
+    pauses_s: tuple[float, ...] = (5.0,)
+    """The lengths of the long pauses of Redis, on top of `faults` and of `duration_s`."""
     seed: int = 1
     engine: str = "single"
     """single, sentinel or cluster."""
@@ -51,8 +61,8 @@ class ChaosSettings:
     stall_s: float = 45.0
     """When nothing has ended for so long and no fault is left, what has not ended is stuck."""
     shards: int = 2
-    durability: str = "primary"
-    """The setting of the namespace. With replicas the checker excuses nothing."""
+    durability: str = "default"
+    """The setting of the namespace. Lost writes excuse findings only if it is off."""
     only: tuple[str, ...] = ()
     """Kinds of faults; empty for all."""
     bug: str = ""
@@ -67,6 +77,8 @@ class ChaosSettings:
         check_range("tasks", self.tasks, 1, 100_000_000)
         check_range("faults", self.faults, 0, 1_000_000)
         check_range("failovers", self.failovers, 0, 100_000)
+        for pause_s in self.pauses_s:
+            check_range("pauses", pause_s, 1, 600)
         check_range("workers", self.workers, 1, 50)
         check_range("children", self.children, 1, 50)
         check_range("supervisors", self.supervisors, 0, 9)
@@ -81,9 +93,9 @@ class ChaosSettings:
             message = f"engine={self.engine!r}: use single, sentinel or cluster."
             raise InvalidOption(message, option="engine")
         if self.durability not in DURABILITY:
-            message = f"durability={self.durability!r}: use primary or replicas."
+            message = f"durability={self.durability!r}: use default, replicas or off."
             raise InvalidOption(message, option="durability")
-        if (self.is_durable or self.failovers) and not self.has_replicas:
+        if (self.durability != "default" or self.failovers) and not self.has_replicas:
             raise InvalidOption("Only sentinel and cluster have replicas.", option="engine")
         if self.bug and self.bug not in BUGS:
             message = f"There is no bug {self.bug!r} ; there are: {', '.join(BUGS)}."
@@ -101,11 +113,11 @@ class ChaosSettings:
     @property
     def is_durable(self) -> bool:
         """Whether calls wait for the replicas."""
-        return self.durability == "replicas"
+        return self.has_replicas and self.durability != "off"
 
     @property
     def load_s(self) -> float:
-        """How long tasks are enqueued and faults begin."""
+        """How long tasks are enqueued and faults begin, without the long pauses."""
         faults_s = max(self.faults * FAULT_EVERY_S, self.failovers * FAILOVER_EVERY_S)
         return self.duration_s or max(10.0, faults_s, self.tasks / RATE)
 
@@ -136,5 +148,15 @@ class ChaosSettings:
         draw = partial(schedule, self.seed, duration_s=self.load_s)
         faults = draw(self.faults, targets=self.targets)
         failovers = draw(self.failovers, targets=replace(self.targets, only=FAILOVERS))
-        renumbered = (replace(fault, number=self.faults + fault.number) for fault in failovers)
-        return tuple(sorted((*faults, *renumbered), key=lambda fault: fault.at_s))
+        has_pauses = not self.only or LONG_PAUSE in self.only
+        pauses = long_pauses(self.seed, self.pauses_s if has_pauses else (), duration_s=self.load_s)
+        added = [replace(fault, number=self.faults + fault.number) for fault in failovers]
+        first = self.faults + self.failovers
+        added += [replace(fault, number=first + fault.number) for fault in pauses]
+        return tuple(sorted((*faults, *added), key=lambda fault: fault.at_s))
+
+    @property
+    def total_s(self) -> float:
+        """`load_s` with the long pauses."""
+        pauses = (fault for fault in self.schedule() if fault.kind == LONG_PAUSE)
+        return self.load_s + sum(fault.amount for fault in pauses)

@@ -1,10 +1,11 @@
-"""A chaos run of a quarter of an hour: 200,000 tasks and 300 faults, with the same options."""
+"""A chaos run of twenty minutes: 200,000 tasks, 300 faults and pauses of up to 90 seconds."""
 
 import sys
 
 from chaos import run_chaos
 
 LONG = ["--tasks", "200000", "--faults", "300", "--duration", "13m"]
+LONG += ["--pauses", "5,10,20,45,90"]
 
 
 def main() -> int:

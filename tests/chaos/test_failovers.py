@@ -1,4 +1,4 @@
-"""Runs with failovers: they hide no planted bug, and with the setting they lose nothing."""
+"""Runs with failovers: they hide no planted bug, and by default they lose nothing."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ SETTINGS = ChaosSettings(
     tasks=1500,
     faults=0,
     failovers=4,
+    pauses_s=(),
+    durability="off",
     duration_s=20,
     workers=2,
     children=1,
@@ -55,10 +57,13 @@ def test_without_a_bug_lost_writes_explain_every_finding(tmp_path: Path) -> None
     assert report.figures["of them acknowledged tasks missing"] > 0
 
 
-@pytest.mark.parametrize("engine", ["sentinel", "cluster"])
-def test_with_the_setting_nothing_is_lost(engine: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("engine", "durability"),
+    [("sentinel", "default"), ("cluster", "default"), ("sentinel", "replicas")],
+)
+def test_with_durability_nothing_is_lost(engine: str, durability: str, tmp_path: Path) -> None:
     """The same failovers, and nothing is excused."""
-    report = run_chaos(replace(SETTINGS, engine=engine, durability="replicas", folder=tmp_path))
+    report = run_chaos(replace(SETTINGS, engine=engine, durability=durability, folder=tmp_path))
 
     assert (report.violations, report.excused) == ((), ()), "\n".join(report.lines())
     assert report.figures["failovers"] >= SETTINGS.failovers

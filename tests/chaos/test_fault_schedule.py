@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.fault_schedule import KINDS, FaultKind, Targets, schedule
+from chaos.fault_schedule import KINDS, LONG_PAUSE, UNCONFIRMED_MAX_S, FaultKind, Targets, schedule
 from chaos.settings import ChaosSettings
 from coordq.errors import InvalidOption
 from tests.pages import read_page
@@ -58,6 +58,24 @@ def test_without_supervisors_none_of_their_faults_is_planned() -> None:
     assert not [fault for fault in plan if "supervisor" in fault.target or "leader" in fault.kind]
 
 
+def test_each_long_pause_comes_once_and_makes_the_run_longer() -> None:
+    settings = ChaosSettings(pauses_s=(5, 20, 90), duration_s=100)
+
+    pauses = [fault for fault in settings.schedule() if fault.kind == LONG_PAUSE]
+
+    assert sorted(fault.amount for fault in pauses) == [5, 20, 90]
+    assert settings.total_s == 215
+
+
+def test_replicas_are_not_cut_off_for_longer_than_calls_wait_for_them() -> None:
+    """The default cannot survive that, so a run would report a loss that is no bug."""
+    targets = Targets(engine="sentinel", lease_s=60, only=("lag-failover", "cut-failover"))
+
+    plan = schedule(1, 20, duration_s=200, targets=targets)
+
+    assert max(fault.hold_s for fault in plan) <= UNCONFIRMED_MAX_S
+
+
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: str(kind.name))
 def test_every_kind_is_documented(kind: FaultKind) -> None:
     """The README explains the short names."""
@@ -76,6 +94,7 @@ def test_every_kind_is_documented(kind: FaultKind) -> None:
         {"only": ("kill-everything",)},
         {"bug": "no-such"},
         {"duration_s": -1},
+        {"pauses_s": (0,)},
         {"flows": 1.0},
         {"messages": -1},
     ],

@@ -20,7 +20,7 @@ from chaos.workload.listeners import (
     UNORDERED,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.alone, pytest.mark.long]  # a starved worker loses its short lease
 
 TASKS, FAULTS, KINDS = 5_000, 33, 10
 
@@ -43,6 +43,8 @@ def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     assert report.violations == (), text
     figures = report.figures
     assert figures["tasks acknowledged"] - figures["of them in flows"] >= TASKS
+    assert figures["tasks that outlasted a pause"] > 0
+    assert figures["listeners that outlasted a pause"] > 0
     assert figures["flows ended"] > 0
     assert figures["flows retried"] > 0
     assert figures["orders charged"] > 0

@@ -32,6 +32,8 @@
 | `budget` | spending is booked once, at the latest with its step; no step begins at the cap |
 | `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `blame` | a task that kills its whole worker makes no other task a dead letter |
+| `repeated` | no run of a task or listener is interrupted or repeated without a cause |
+| `not-alone` | a task that was promised to run alone stops before it loses its lease |
 | `limit` | a limit is never exceeded, and nobody keeps a permit |
 | `step-limit` | steps keep to concurrency, rate and quota, and leave no permit or place behind |
 | `order` | a task of an ordered key starts only when all earlier ones have ended |
@@ -68,7 +70,7 @@ the journals.
 Events that a failover lost are removed from the history, except that fences still have to grow. A
 finding is excused only if its rule names the lost write from which it follows, such as the creation
 of the missing task, or the acknowledgement of the message that came again. These writes are read
-from the files of the replaced servers, see `append_only_files`. With `durability=replicas` the
+from the files of the replaced servers, see `append_only_files`. Unless durability is off, the
 rules are not told of any, so nothing is excused.
 """
 
@@ -94,6 +96,7 @@ from chaos.checks.memory import check_memory
 from chaos.checks.messages import check_messages
 from chaos.checks.ordered_keys import check_ordered_keys
 from chaos.checks.plans import check_plans
+from chaos.checks.repeats import check_repeats
 from chaos.checks.sagas import check_sagas
 from chaos.checks.sessions import check_sessions
 from chaos.checks.spawned_tasks import check_spawned_tasks
@@ -157,7 +160,7 @@ def _lost(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Viol
 
 
 def _shown_and_lost(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
-    """With the setting, a reader gets only what the replicas have. The tailers are such readers."""
+    """With durability, a reader gets only what the replicas have. The tailers are such readers."""
     if history.is_durable:
         for event in chain.from_iterable(chain.from_iterable(history.rolled_back_events.values())):
             evidence = f"{event.at}: its event {event.kind} was read, and is gone"
@@ -342,6 +345,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     _exits,
     check_failures,
     check_blame,
+    check_repeats,
     check_flows,
     check_callbacks,
     check_end_hooks,

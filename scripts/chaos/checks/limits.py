@@ -9,7 +9,7 @@ while the task held the permit: of these runs, too, there may never be more at o
 allows. The journals prove nothing about a run whose claim was released. A worker that was stopped
 or cut off for longer than its lease may continue such a run after the task has run elsewhere, has
 ended, and has left its permit to another task. Only an outside system can refuse such a run, by its
-fence: rule `fenced-write`.
+fence: rule `fenced-write`. Under a concurrency of 1 only a stopped worker may, see `repeats`.
 
 For a rate, the streams have the starts that count: all but those after a crash, an expired lease or
 a release. No period may have more of them than the rate. The time of a start is its fence, which is

@@ -45,7 +45,7 @@ class ListenerRun:
     attempt: int
     began_ms: int
     outcome: str = ""
-    """done, failed, or stopped when it was told to stop; empty when it never ended."""
+    """done, failed, refused by Redis, or stopped when told to; empty when it never ended."""
     ended_ms: int = 0
 
     @property

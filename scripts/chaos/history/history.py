@@ -45,6 +45,18 @@ class TaskRun:
     outcome: str = ""
     """done, or how else it ended; empty when it never ended."""
     ended_ms: int = 0
+    pid: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FaultSpan:
+    """A fault that was injected. Times are on Redis's clock."""
+
+    kind: str
+    pid: int | None
+    """The worker or child that it hit; None if it hit Redis, and 0 for anything else."""
+    began_ms: int
+    ended_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +153,11 @@ class History:
     """Places where the stream had dropped events that nobody had read: nothing can be concluded
     then."""
     final_state: FinalState = field(default_factory=FinalState)
+    faults: Sequence[FaultSpan] | None = None
+    """None if they are not known."""
+    workers: dict[int, int] = field(default_factory=dict)
+    """For the pid of each child, the pid of its worker."""
+    lease_s: float = 2.0
     failovers: int = 0
     """How often a replica was promoted."""
     is_durable: bool = False
@@ -212,10 +229,16 @@ def _read_producers(history: History, records: Iterable[list[str]]) -> None:
 
 
 def _read_runs(history: History, records: Iterable[list[str]]) -> None:  # noqa: C901 - a case for each line
+    pid = 0
     for line in records:
         match line:
+            case ["process-began", child, worker]:  # the first line of each journal
+                pid = int(child)
+                history.workers[pid] = int(worker)
             case ["run-began", task_id, fence, _, ms]:
-                _run_of(history, task_id, int(fence)).began_ms = int(ms)
+                run = _run_of(history, task_id, int(fence))
+                run.began_ms = int(ms)
+                run.pid = pid
             case ["run-ended", task_id, fence, outcome, ms]:
                 run = _run_of(history, task_id, int(fence))
                 run.outcome = intern(outcome)

@@ -22,6 +22,7 @@ A producer's thread for the plan and the memory
     memory-returned <entries found> <ms>
     memory-final <entries, JSON> <began ms> <ms>
 A handler
+    process-began <pid> <pid of its worker>
     run-began <id> <fence> <attempt> <ms>
     run-ended <id> <fence> <outcome> <ms>
     child-added <id>
@@ -72,6 +73,11 @@ TAB: Final = "\t"
 def monotonic_ms() -> int:
     """Now, by the clock that all processes of the machine share, and that no fault changes."""
     return int(clock.monotonic() * 1000)
+
+
+def seconds_until(ms: int) -> float:
+    """The time until a moment of `monotonic_ms`; 0 if it has passed."""
+    return max(0, ms - monotonic_ms()) / 1000
 
 
 class Journal:

@@ -40,6 +40,7 @@ from chaos.workload.shared_state import FAULTS_ENDED, create_plan
 from chaos.workload.tasks import LIMITS
 from coordq.base import clock
 from coordq.engine import keys
+from coordq.engine._sync.durability_setting import turn_off
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.channel import mailbox
@@ -156,11 +157,7 @@ class SystemUnderTest:
                 credential_provider=self.password,
             )
         )
-        for name, limit in LIMITS.items():
-            self.client.limits.set(name, **limit)
-        self.client.bus.set_channel_capacity(
-            BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1024 * 1024
-        )
+        self._configure_namespace()
         if settings.consensus:
             self.voters = self._stack.enter_context(EtcdCluster(proxied=True, election_ms=500))
         self._stack.callback(self._kill_all)
@@ -184,6 +181,15 @@ class SystemUnderTest:
         self.client.bus.add_group(group)
         self.client.agents.register(ABSENT, ttl=ABSENT_TTL_S)
         self.set_stand_in(STAND_INS[0])
+
+    def _configure_namespace(self) -> None:
+        if self.settings.durability == "off":
+            turn_off(self.client.engine)  # as `coordq durability off` does
+        for name, limit in LIMITS.items():
+            self.client.limits.set(name, **limit)
+        self.client.bus.set_channel_capacity(
+            BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1024 * 1024
+        )
 
     def _start_redis(self) -> None:
         folder = self.folder
@@ -246,7 +252,7 @@ class SystemUnderTest:
         return self._with_options(url, **login)
 
     def _with_options(self, url: str, **options: str) -> str:
-        if self.settings.is_durable:
+        if self.settings.durability == "replicas":
             options["durability"] = self.settings.durability
         return f"{url}?{urlencode(options)}" if options else url
 
@@ -285,7 +291,7 @@ class SystemUnderTest:
             number=number,
             producers=settings.producers,
             tasks=tasks,
-            rate=tasks / settings.load_s,
+            rate=tasks / settings.total_s,
             lease_s=settings.lease_s,
             outlasts_faults=settings.has_replicas,
             flows=settings.flows,

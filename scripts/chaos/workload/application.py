@@ -17,6 +17,7 @@ from chaos.workload.listeners import catalog_agent, listening_agents, record_ret
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
 from chaos.workload.polls import add_polls, poll_agents
 from chaos.workload.sagas import add_sagas
+from chaos.workload.witnesses import add_witnesses
 from coordq import Agent
 from coordq.work.handlers.context import Context
 
@@ -35,6 +36,7 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_limited_steps(agent, recorder)
     add_reviewers(agent, recorder)
     add_container_tasks(agent, recorder, folder)
+    add_witnesses(agent, recorder)
     _add_price(agent, recorder, version)
     others = *listening_agents(recorder), catalog_agent(recorder, version), *poll_agents(recorder)
     return {member.name: member for member in (agent, tracked_agent(recorder), *others)}

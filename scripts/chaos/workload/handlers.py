@@ -28,8 +28,9 @@ class Recorder:
     @cached_property
     def _files(self) -> tuple[Journal, FencedResource]:
         """The journal of this process, and the fenced resource."""
-        name = f"run-{os.getpid()}-{monotonic_ms()}.journal"
-        return Journal(self._folder / name), FencedResource(self._folder / "resource")
+        journal = Journal(self._folder / f"run-{os.getpid()}-{monotonic_ms()}.journal")
+        journal.write("process-began", os.getpid(), os.getsid(0))  # a worker leads its session
+        return journal, FencedResource(self._folder / "resource")
 
     @property
     def journal(self) -> Journal:

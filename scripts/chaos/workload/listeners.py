@@ -12,13 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
-from chaos.history.journal import monotonic_ms
+from chaos.history.journal import monotonic_ms, seconds_until
 from chaos.workload.handlers import Recorder
 from chaos.workload.tasks import BACKOFF
 from coordq import Agent
 from coordq.engine.codes import LANE, SETTLEMENT
+from coordq.errors import CoordqError, RedisUnreachable
 from coordq.fleet.bus.calls.receive import ReceivedEntry
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.work.handlers.context import Context
@@ -164,28 +167,40 @@ def _mailbox_of(ctx: Context, agent: Agent) -> str:
 
 async def _handle(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> None:
     """Does what the message asks for: takes its time, answers, and fails so often."""
-    _begin(recorder, ctx, group)
-    await asyncio.sleep(body.get("seconds", 0))
-    if _wants_answer(ctx, body):
-        await ctx.session.say({"re": ctx.message.id})
-    _end(recorder, ctx, group, body)
+    with _recorded(recorder, ctx, group, body):
+        await asyncio.sleep(_seconds(body))
+        if _wants_answer(ctx, body):
+            await ctx.session.say({"re": ctx.message.id})
 
 
 def _handle_in_thread(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> None:
     """The same, as a plain function."""
-    _begin(recorder, ctx, group)
-    time.sleep(body.get("seconds", 0))
-    if _wants_answer(ctx, body):
-        ctx.session.say({"re": ctx.message.id})
-    _end(recorder, ctx, group, body)
+    with _recorded(recorder, ctx, group, body):
+        time.sleep(_seconds(body))
+        if _wants_answer(ctx, body):
+            ctx.session.say({"re": ctx.message.id})
+
+
+def _seconds(body: dict[str, Any]) -> float:
+    return seconds_until(body["until_ms"]) if "until_ms" in body else body.get("seconds", 0)
 
 
 def _wants_answer(ctx: Context, body: dict[str, Any]) -> bool:
     return bool(ctx.message.turn) and "re" not in body
 
 
-def _begin(recorder: Recorder, ctx: Context, group: str) -> None:
-    recorder.journal.write("delivery-began", *_run(recorder, ctx, group), monotonic_ms())
+@contextmanager
+def _recorded(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> Iterator[None]:
+    run = _run(recorder, ctx, group)
+    recorder.journal.write("delivery-began", *run, monotonic_ms())
+    try:
+        yield
+    except CoordqError as error:
+        # Redis may refuse an answer, as when it is full. Its silence is no outcome of the run.
+        if not (isinstance(error, RedisUnreachable) or ctx.cancelled):
+            recorder.journal.write("delivery-ended", *run, "refused", monotonic_ms())
+        raise
+    _end(recorder, ctx, group, body)
 
 
 def _end(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> None:

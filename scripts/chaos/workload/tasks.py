@@ -18,6 +18,8 @@ PERSISTENT: Final[dict[str, Any]] = {"backoff": BACKOFF, "max_attempts": 50}
 AGENT_RUN: Final[dict[str, Any]] = PERSISTENT | {"result_ttl": 3600}
 """Options of the tasks of `agent_runs`. On a busy machine, their reader is many minutes behind."""
 AMPLE_BUDGET: Final = 1_000_000
+WITNESSES: Final = tuple(f"{how}_witness" for how in ("plain", "thread", "step", "steps", "client"))
+"""Names of the tasks that run across a long pause, see `witnesses`."""
 MADE_BY_HANDLERS: Final = frozenset(
     {"charge", "approver", "canceller", "grandchild", "unreliable", "operator"}
     | {"assistant", "reviewer", "hog", "neighbour"}
@@ -26,7 +28,7 @@ MADE_BY_HANDLERS: Final = frozenset(
 TRACKED: Final = frozenset({"sleep", "flaky", "failing", "snoozer", "part", "join", "spawner"})
 """Names of the tasks whose agent has an `on_end` hook."""
 MUST_NOT_FAIL: Final = frozenset(
-    {"order", "approver", "operator", "poll", "price", "reviewer", "batch"}
+    {"order", "approver", "operator", "poll", "price", "reviewer", "batch", *WITNESSES}
 )
 """Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
@@ -37,6 +39,7 @@ LIMITS: Final[dict[str, dict[str, Any]]] = {
     "rate": {"rate": (8, 1.0), "window": "sliding"},
     "latest": {"concurrency": 1, "on_conflict": "cancel-oldest"},
     "ordered": {"concurrency": 1, "ordered": True},
+    "alone": {"concurrency": 1},
     "calls": {"concurrency": 2},
     "requests": {"rate": (3, 0.25), "window": "sliding"},
     "tokens": {"quota": (70, 0.4), "concurrency": 2},
@@ -74,7 +77,7 @@ SHARES: Final = {
     "snoozer": 5,  # snoozes
     "overdue": 4,  # exceeds its timeout
     "large": 4,  # has arguments that are stored apart
-    "long": 4,  # takes longer than a lease
+    "long": 4,  # takes longer than a lease, and may have a limit
 }
 
 
@@ -92,6 +95,11 @@ class PlannedTask:
 def is_ordered(limiter: str) -> bool:
     """Returns whether the limiter, such as `permits:1`, is an ordered key."""
     return "ordered" in LIMITS[limiter.partition(":")[0]]
+
+
+def runs_alone(limiter: str) -> bool:
+    """Returns whether the limiter promises a task that no other runs beside it."""
+    return LIMITS[limiter.partition(":")[0]].get("concurrency") == 1
 
 
 def planned_tasks(
@@ -158,6 +166,13 @@ def _ordered(rng: random.Random) -> PlannedTask:
     return replace(task, options=task.options | {"limits": limits})
 
 
+def _long(rng: random.Random, number: int, lease_s: float) -> PlannedTask:
+    """It is still running when a worker that is cut off loses its lease. Its key is its own."""
+    name = rng.choice(("", "permits", "alone", "alone"))
+    limits = {"limits": (f"{name}:long-{number}",)} if name else {}
+    return PlannedTask("sleep", {"seconds": lease_s * rng.uniform(1.3, 2.5)}, limits)
+
+
 def _batch(rng: random.Random) -> PlannedTask:
     """Its steps have one limit or all. Some tasks hold a permit of one of these themselves."""
     key = rng.randrange(STEP_KEYS)
@@ -208,5 +223,5 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
         "sleep", {"seconds": 5.0}, {"timeout": 0.2, "max_attempts": 2}
     ),
     "large": lambda *_: PlannedTask("quick", {"load": "x" * 3000}),
-    "long": lambda _, __, lease_s: PlannedTask("sleep", {"seconds": lease_s * 1.3}),
+    "long": _long,
 }
