@@ -266,24 +266,30 @@ def _pause_redis(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
 def _pause_under_runs(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     """Sends runs that outlast the pause, and stops Redis when they have had time to begin.
 
-    Two pauses of three also stop the replicas. Otherwise one of these takes over, and the old
-    primary wakes up much later with the calls that it had received.
+    Every other pause freezes a primary and its replicas. The rest kill a single server, so that the
+    workers come back one by one, or freeze only the primary, which wakes up after its failover.
     """
     redis = system.redis
     servers = [redis.master()]
-    if isinstance(redis, ReplicatedSetup) and fault.number % 3:
+    freezes_all = fault.number % 2 == 0
+    if isinstance(redis, ReplicatedSetup) and freezes_all:
         servers += redis.others(servers[0])
+    is_restart = not (freezes_all or system.settings.has_replicas)
     run_s = fault.hold_s + fault.amount + OUTLAST_LEASES * system.settings.lease_s
     with suppress(CoordqError):  # the report shows if no run has outlasted the pause
         send_witnesses(system.client, system.folder, monotonic_ms() + round(run_s * 1000))
 
     def pause() -> Iterator[None]:
         pids = [server.pid for server in servers]
-        process_tree.signal_all(pids, signal.SIGSTOP)
+        process_tree.signal_all(pids, signal.SIGKILL if is_restart else signal.SIGSTOP)
         until_s = clock.monotonic() + fault.amount
         while clock.monotonic() < until_s:
             yield
-        process_tree.signal_all(pids, signal.SIGCONT)
+        if is_restart:
+            servers[0].kill()  # waits for its end
+            servers[0].start()
+        else:
+            process_tree.signal_all(pids, signal.SIGCONT)
 
     names = ", ".join(server.folder.name for server in servers)
     return names, _until_settled(system, fault, partial(_has_ended, pause()))

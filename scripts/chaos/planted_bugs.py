@@ -39,6 +39,30 @@ BUGS: Final = {
         "if crashed then",
         frozenset({"blame"}),
     ),
+    "silence-cancels": PlantedBug(
+        "coordq/work/worker/child/main.py",
+        "if is_running and is_exclusive and",
+        "if is_running and",
+        frozenset({"repeated"}),
+    ),
+    "silence-stops-nothing": PlantedBug(
+        "coordq/work/worker/child/main.py",
+        "if is_running and is_exclusive and",
+        "if False and",
+        frozenset({"not-alone"}),
+    ),
+    "no-grace-for-claims": PlantedBug(
+        "lua/tasks/reclaim_expired.lua",
+        "if grace_ms > 0 then return",
+        "if false then return",
+        frozenset({"repeated"}),
+    ),
+    "no-grace-for-messages": PlantedBug(
+        "lua/bus/lib/redelivery.lua",
+        "math.max(extended_until(holder, settings), end_of_grace(settings))",
+        "extended_until(holder, settings)",
+        frozenset({"repeated"}),
+    ),
     "success-on-claim": PlantedBug(
         "lua/tasks/lib/grant_claims.lua",
         "  write_leases(members, first, claimant, nonce, lease_ms)\n",

@@ -147,11 +147,9 @@ def run(kind: str, settings: DrillSettings, bug: PlantedBug | None) -> list[Figu
         seconds = clock.monotonic() - began_s
         processes.kill_all()
         asked = read_numbers(processes.folder / "asked")
-        logs = "".join(log.read_text() for log in processes.folder.glob("*.log"))
     return [
         Figure(f"{kind}: agents", settings.agents),
         Figure(f"{kind}: seconds", round(seconds)),
-        Figure(f"{kind}: times that a worker was overloaded", logs.count("overloaded: ")),
         Figure(f"{kind}: agents that did not end", settings.agents - len(ended), 0),
         Figure(f"{kind}: repeated calls", len(asked) - len(set(asked)), settings.agents // 100),
     ]
