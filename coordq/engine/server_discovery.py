@@ -39,6 +39,8 @@ MASTER_VALID_S: Final = 1.0
 """How long the master's address is trusted before the sentinels are asked again."""
 SENTINELS_PAUSE_S: Final = 10.0
 """How long to wait before querying the sentinels again, if none of them answered."""
+QUICK_REFRESH_S: Final = 1.0
+"""The deadline for each Cluster node in a first attempt; see `_node_timeout_s`."""
 
 
 def _endpoint_at(address: RedisURL, host: str, port: int) -> Endpoint:
@@ -351,6 +353,8 @@ class ClusterLocator:
         self._nodes: list[_Node] = list(dict.fromkeys(address.hosts))
         self._hash_slots: list[tuple[int, int, _Node]] = []
         """The first and last hash slot of each range, and the host and port of its primary."""
+        self._has_refreshed = False
+        """Whether the last refresh has succeeded."""
         self._lock = ProcessLock()
 
     def locate(
@@ -371,12 +375,18 @@ class ClusterLocator:
 
         Each refresh starts with a different node, so that a node that is cut off from the cluster
         cannot keep giving us its stale map.
+
+        A node that hangs holds up the new connections to all shards, including those of heartbeats.
+        So each node gets little time, unless no node has answered in the last refresh.
         """
         failures: list[Exception] = []
+        is_quick = self._has_refreshed
+        self._has_refreshed = False
         for host, port in self._nodes:
             endpoint = _endpoint_at(self._address, host, port)
+            limit = Deadline(deadline.limit(QUICK_REFRESH_S)) if is_quick else deadline
             try:
-                reply = self._client.ask(endpoint, "CLUSTER", "SLOTS", deadline=deadline)
+                reply = self._client.ask(endpoint, "CLUSTER", "SLOTS", deadline=limit)
             except (ConnectionLost, CoordqError) as error:
                 failures.append(error)
                 if deadline.left_s <= 0:
@@ -388,7 +398,7 @@ class ClusterLocator:
                     # the host name in the URL. The first answer is always from a host in the URL.
                     options = {**self._address.options, "ssl_cluster_name": host}
                     self._address = replace(self._address, options=options)
-                self._client.has_answered = True
+                self._client.has_answered = self._has_refreshed = True
                 asked_count = len(failures) + 1
                 asked = self._nodes[:asked_count]
                 not_asked = self._nodes[asked_count:]

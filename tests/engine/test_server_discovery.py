@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from threading import Event
 
 import pytest
 
@@ -16,6 +17,7 @@ from coordq.engine.async_engine import open_async_engine
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import parse
 from coordq.engine.server_discovery import (
+    QUICK_REFRESH_S,
     ClusterLocator,
     SentinelLocator,
     StaticLocator,
@@ -121,6 +123,27 @@ def test_nodes_are_asked_in_turn(cluster: Cluster) -> None:
         locator.locate(0, refresh=True)
 
     assert sorted(asked) == sorted(("127.0.0.1", node.port) for node in cluster.nodes)
+
+
+@pytest.mark.integration
+def test_a_slow_node_gets_its_full_time_only_after_a_failed_refresh() -> None:
+    """A node that hangs holds up all shards, but a Cluster of slow nodes must still be found."""
+
+    def answer(_: list[bytes]) -> bytes:
+        Event().wait(QUICK_REFRESH_S / 2 if is_slow else 0)
+        return b"*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n" + bulk(b"127.0.0.1") + b":%d\r\n" % port
+
+    is_slow = False
+    with StubServer(cluster=answer) as stub:
+        port = int(stub.url.removesuffix("/0").rpartition(":")[2])
+        locator = ClusterLocator(parse(f"redis+cluster://127.0.0.1:{port}"))
+        known = locator.locate(0)
+        is_slow = True
+
+        with pytest.raises(ConnectionLost):
+            locator.locate(0, refresh=True)
+
+        assert locator.locate(0, refresh=True) == known
 
 
 # -- sentinel ----------------------------------------------------------------------------------
