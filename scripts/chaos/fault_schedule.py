@@ -110,6 +110,8 @@ KINDS: Final = (
 )
 BY_NAME: Final = {kind.name: kind for kind in KINDS}
 FAILOVERS: Final = tuple(name for name in BY_NAME if name.endswith("-failover"))
+MAY_FAIL_OVER: Final = frozenset({*FAILOVERS, LONG_PAUSE, "redis-pause", "redis-kill"})
+"""The faults during which Redis is away, and a replica may take over."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,8 @@ HOG_MAX_S: Final = 300.0
 SETTLE_MAX_S: Final = 120.0
 OUTLAST_LEASES: Final = 2
 """Runs continue for so long after a long pause, and so beyond its grace period."""
+SPARE_S: Final = 15.0
+"""What their timeouts allow beyond the time in which Redis answers."""
 
 
 @dataclass(slots=True)
@@ -276,8 +278,10 @@ def _pause_under_runs(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]
         servers += redis.others(servers[0])
     is_restart = not (freezes_all or system.settings.has_replicas)
     run_s = fault.hold_s + fault.amount + OUTLAST_LEASES * system.settings.lease_s
+    until_ms = monotonic_ms() + round(run_s * 1000)
+    silent_s = fault.amount if freezes_all or is_restart else 0
     with suppress(CoordqError):  # the report shows if no run has outlasted the pause
-        send_witnesses(system.client, system.folder, monotonic_ms() + round(run_s * 1000))
+        send_witnesses(system.client, system.folder, until_ms, run_s - silent_s + SPARE_S)
 
     def pause() -> Iterator[None]:
         pids = [server.pid for server in servers]

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.checks.checker import check
-from chaos.fault_schedule import LONG_PAUSE, Fault
+from chaos.fault_schedule import LONG_PAUSE, MAY_FAIL_OVER, Fault
 from chaos.faults import InjectedFault, inject
 from chaos.history.final_state import find_refused_flows, read_final_state, read_steps_in_limits
 from chaos.history.history import read_history
@@ -27,6 +27,7 @@ from chaos.report import Report, make_report
 from chaos.settings import ChaosSettings
 from chaos.system.system_under_test import SystemUnderTest
 from coordq.base import clock
+from coordq.engine.durability import ALONE_VALID_S
 from coordq.errors import CoordqError, InvalidOption
 from coordq.work.handlers.replay.steps.step_limits import PARKED_MIN_S
 
@@ -77,6 +78,7 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     history.final_state = final_state
     history.faults = [injection.span for injection in runner.injected]
     history.lease_s = settings.lease_s
+    history.visibility_s = settings.visibility_s
     history.failovers = failovers
     history.live_pids = live_pids
     history.unexpected_exits = exits
@@ -199,8 +201,7 @@ class _ScheduleRunner:
         if (due := self._origin + fault.at_s) > clock.monotonic():
             self._call_at(due, partial(self._begin, fault))
             return
-        busy = (injection.fault.target for injection in self.injected if not injection.undone_ms)
-        if fault.target in busy:
+        if any(self._holds_up(earlier, fault) for earlier in self.injected):
             self._call_at(clock.monotonic() + RETRY_S, partial(self._begin, fault))
             return
         if fault.kind == LONG_PAUSE:
@@ -208,6 +209,15 @@ class _ScheduleRunner:
         injected = inject(self._system, fault)
         self.injected.append(injected)
         self._call_at(clock.monotonic() + fault.hold_s, partial(self._end, injected))
+
+    def _holds_up(self, earlier: InjectedFault, fault: Fault) -> bool:
+        if earlier.fault.target != fault.target:
+            return False
+        # A new primary has no replica at first. By default, a process then takes a moment to notice
+        # one, and a second failover in that moment loses writes.
+        needs_rest = earlier.fault.kind in MAY_FAIL_OVER and self._system.settings.is_durable
+        rest_ms = ALONE_VALID_S * 1000 if needs_rest else 0
+        return not earlier.undone_ms or clock.now_ms() < earlier.undone_ms + rest_ms
 
     def _end(self, injected: InjectedFault) -> None:
         if not injected.end():

@@ -17,6 +17,7 @@ from chaos.fault_schedule import (
     schedule,
 )
 from chaos.planted_bugs import BUGS
+from chaos.workload.listeners import visibility_for
 from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
 
@@ -114,6 +115,11 @@ class ChaosSettings:
     def is_durable(self) -> bool:
         """Whether calls wait for the replicas."""
         return self.has_replicas and self.durability != "off"
+
+    @property
+    def visibility_s(self) -> float:
+        """The visibility timeout of the workers' listeners."""
+        return visibility_for(self.lease_s)
 
     @property
     def load_s(self) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from chaos.checks.checker import check
-from chaos.checks.deliveries import HELD_MS
 from chaos.history.bus_history import ListenerRun, TranscriptTurn
 from chaos.history.lost_writes import PUBLISHED
 from chaos.workload.listeners import (
@@ -33,6 +32,8 @@ from tests.chaos.message_builder import (
 )
 
 pytestmark = pytest.mark.integration
+
+HELD_MS = round(HistoryBuilder().history.visibility_s * 1000)
 
 BROADCAST_STREAM, BURST_STREAM = f"n{FANOUT_TOPIC}", f"n{BURST_TOPIC}"
 PRIORITIES = "cnews.north"

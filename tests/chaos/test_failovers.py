@@ -20,6 +20,7 @@ SETTINGS = ChaosSettings(
     faults=0,
     failovers=4,
     pauses_s=(),
+    lease_s=4,
     durability="off",
     duration_s=20,
     workers=2,

@@ -55,7 +55,12 @@ OF_PAUSES = ("silence-cancels", "no-grace-for-claims", "no-grace-for-messages")
 WITH_PAUSES = {"only": ["long-pause"], "faults": 0, "pauses_s": [3, 3], "tasks": 200, "workers": 3}
 SETTINGS_OF: dict[str, dict[str, Any]] = {
     **dict.fromkeys(OF_PAUSES, WITH_PAUSES),
-    "silence-stops-nothing": {"only": ["cut-worker"], "faults": 12, "tasks": 3000, "duration_s": 20},
+    "silence-stops-nothing": {
+        "only": ["cut-worker"],
+        "faults": 12,
+        "tasks": 3000,
+        "duration_s": 20,
+    },
     "early-group-cleanup": {"duration_s": 30},
     "waiting-suspects-are-blamed": {
         "only": ["kill-container"],

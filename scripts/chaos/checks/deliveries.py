@@ -37,10 +37,8 @@ from chaos.workload.listeners import (
     PRODUCER_MAILBOX,
     SLOW,
     UNORDERED,
-    VISIBILITY_S,
 )
 
-HELD_MS: Final = int(VISIBILITY_S * 1000)
 HELD_TO_END: Final = ("done", "failed")
 """Outcomes of runs whose process existed, and held the message, to the end."""
 SINGLE_LINE_GROUPS: Final = frozenset({UNORDERED, "@ada", "@dan", *IN_THREADS})
@@ -66,7 +64,7 @@ def _concurrent(history: History) -> Iterator[Violation]:
         runs.sort(key=lambda run: run.began_ms)
         for index, run in enumerate(runs):
             for other in runs[index + 1 :]:
-                if other.began_ms >= message.requested_ms + HELD_MS:
+                if other.began_ms >= message.requested_ms + history.visibility_s * 1000:
                     break
                 if _still_held(run, other):
                     evidence = (
@@ -144,7 +142,7 @@ def _missed(
     """
     began = [run.began_ms for run in runs.values()]
     began_ms = min(began)
-    early_enough_ms = max(began) - 2 * HELD_MS
+    early_enough_ms = max(began) - 2 * history.visibility_s * 1000
     is_alive = next(iter(runs.values())).pid in history.live_pids
     received = [
         requested_ms

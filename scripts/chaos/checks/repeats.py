@@ -22,10 +22,10 @@ from chaos.checks.lost_deliveries import lost_acknowledgement, lost_delivery
 from chaos.checks.messages import runs_of
 from chaos.checks.task_timeline import ENDS, OUTCOMES, RELEASES, TaskTimeline
 from chaos.checks.violation import Violation
-from chaos.fault_schedule import FAILOVERS, LONG_PAUSE
+from chaos.fault_schedule import MAY_FAIL_OVER
 from chaos.history.history import FaultSpan, History, TaskRun
 from chaos.workload.containers import KILLED
-from chaos.workload.listeners import PRODUCER_MAILBOX, VISIBILITY_S
+from chaos.workload.listeners import PRODUCER_MAILBOX
 from chaos.workload.tasks import runs_alone
 from coordq.work.tasks.events.model import Event
 
@@ -33,9 +33,7 @@ KILLS: Final = frozenset({"kill-child", "kill-worker"})
 DRAINS: Final = frozenset({"drain-worker", "deploy"})
 FREEZES: Final = frozenset({"stop-child", "stop-worker"})
 CUTS: Final = frozenset({"cut-worker"})
-SILENCES: Final = frozenset(
-    {LONG_PAUSE, "redis-pause", "redis-kill", *FAILOVERS, "lost-reply", "slow-reply"}
-)
+SILENCES: Final = MAY_FAIL_OVER | {"lost-reply", "slow-reply"}
 """Faults during which a worker may hear nothing from Redis, although it is not cut off."""
 OWN_OUTCOMES: Final = frozenset({"failed", "refused"})
 """After these outcomes of a listener, its message has to come again."""
@@ -133,7 +131,7 @@ def _check_interruption(
 
 
 def _repeated_listeners(history: History, faults: _Faults) -> Iterator[Violation]:
-    timeout_ms = round(VISIBILITY_S * 1000)
+    timeout_ms = round(history.visibility_s * 1000)
     for (group, message_id), runs in runs_of(history.bus).items():
         if group.startswith(PRODUCER_MAILBOX):  # no worker keeps these messages
             continue

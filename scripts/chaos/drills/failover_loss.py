@@ -8,7 +8,7 @@ raises has promised nothing, and is counted as failed.
   cut       the replicas are cut off from the primary, which is killed two seconds later
   planned   SENTINEL FAILOVER while all servers are healthy, as for an upgrade
 
-Each failover has new servers. The exit code is 1 if a write is lost with durability=replicas.
+Each failover has new servers. The exit code is 1 if a write is lost unless durability is off.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ from chaos.fault_schedule import Fault
 from chaos.replication_faults import STAGES
 from chaos.system.replicated_redis import REPLICAS, SentinelSetup
 from coordq.base import clock
+from coordq.engine._sync.durability_setting import turn_off
 from coordq.engine.embedded.redis_binary import find_binary
 from coordq.errors import NotFound, RedisUnreachable
 
 FAULTS: Final = {"crash": "redis-failover", "cut": "cut-failover", "planned": "planned-failover"}
 """The name that each failover has in the chaos tests."""
-SETTINGS: Final = {"default": "", "durability=replicas": "?durability=replicas"}
+SETTINGS: Final = ("off", "default", "durability=replicas")
 PAUSE_S: Final = 0.005
 CUT_S: Final = 2.0
 WRITES_AROUND: Final = 200
@@ -88,11 +89,15 @@ def count_missing(url: str, ids: list[str]) -> int:
     return missing
 
 
-def measure(fault: str, query: str, counts: WriteCounts) -> None:
+def measure(fault: str, setting: str, counts: WriteCounts) -> None:
     """Writes through one failover, and adds to `counts`."""
     ids: list[str] = []
     stop = Event()
     with TemporaryDirectory() as folder, closing(SentinelSetup(Path(folder))) as redis:
+        query = f"?{setting}" if "=" in setting else ""
+        if setting == "off":
+            with coordq.connect(redis.url) as client:
+                turn_off(client.engine)
         with ThreadPoolExecutor(1) as pool:
             producer = pool.submit(produce, redis.url + query, ids, counts, stop)
 
@@ -128,15 +133,15 @@ def main() -> int:
     rows = [["failover", "setting", "acknowledged", "lost", "failed calls", "longest call, s"]]
     lost_with_setting = 0
     for fault in options.only:
-        for setting, query in SETTINGS.items():
+        for setting in SETTINGS:
             counts = WriteCounts()
             for _ in range(options.rounds):
-                measure(fault, query, counts)
+                measure(fault, setting, counts)
             numbers = (
                 f"{number:,}" for number in (counts.acknowledged, counts.lost, counts.failed)
             )
             rows.append([fault, setting, *numbers, f"{counts.longest_s:.1f}"])
-            if query:
+            if setting != "off":
                 lost_with_setting += counts.lost
     print(*(f"{key}: {value}" for key, value in facts.items()), "", sep="\n")
     print(*markdown_table(rows), sep="\n")

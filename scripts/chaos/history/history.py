@@ -158,6 +158,7 @@ class History:
     workers: dict[int, int] = field(default_factory=dict)
     """For the pid of each child, the pid of its worker."""
     lease_s: float = 2.0
+    visibility_s: float = 2.0
     failovers: int = 0
     """How often a replica was promoted."""
     is_durable: bool = False

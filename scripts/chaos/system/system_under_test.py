@@ -33,7 +33,6 @@ from chaos.workload.listeners import (
     BURST_TOPIC,
     MANY_DELIVERIES,
     STAND_INS,
-    VISIBILITY_S,
 )
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.shared_state import FAULTS_ENDED, create_plan
@@ -56,7 +55,7 @@ _AGENT: Final = """
 from pathlib import Path
 from chaos.workload.application import make_agents
 
-globals().update(make_agents(Path(__file__).parents[1], version={version}))
+globals().update(make_agents(Path(__file__).parents[1], {version}, {visibility_s}))
 """
 ABSENT_TTL_S: Final = 86_400.0
 """Longer than any run: the registration of the absent agent must not expire."""
@@ -176,7 +175,7 @@ class SystemUnderTest:
         children = settings.workers * settings.children
         self._wait_until(lambda: self._serving_children() >= children, "workers")
         group = ConsumerGroup(
-            mailbox(ABSENT), visibility_s=VISIBILITY_S, max_deliveries=MANY_DELIVERIES
+            mailbox(ABSENT), visibility_s=settings.visibility_s, max_deliveries=MANY_DELIVERIES
         )
         self.client.bus.add_group(group)
         self.client.agents.register(ABSENT, ttl=ABSENT_TTL_S)
@@ -237,7 +236,7 @@ class SystemUnderTest:
         path = self._agent_file(worker)
         shutil.rmtree(path.parent, ignore_errors=True)  # with the bytecode of the former version
         path.parent.mkdir()
-        path.write_text(_AGENT.format(version=version))
+        path.write_text(_AGENT.format(version=version, visibility_s=self.settings.visibility_s))
 
     def _agent_file(self, worker: str) -> Path:
         return self.folder / f"code-of-{worker}" / "recorder.py"

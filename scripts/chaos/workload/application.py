@@ -22,7 +22,7 @@ from coordq import Agent
 from coordq.work.handlers.context import Context
 
 
-def make_agents(folder: Path, version: int) -> dict[str, Agent]:
+def make_agents(folder: Path, version: int, visibility_s: float) -> dict[str, Agent]:
     """Returns all agents by name; their handlers keep their journals in `folder`."""
     recorder = Recorder(folder)
     record_returned_messages(recorder)
@@ -38,7 +38,8 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_container_tasks(agent, recorder, folder)
     add_witnesses(agent, recorder)
     _add_price(agent, recorder, version)
-    others = *listening_agents(recorder), catalog_agent(recorder, version), *poll_agents(recorder)
+    catalog = catalog_agent(recorder, version, visibility_s)
+    others = *listening_agents(recorder, visibility_s), catalog, *poll_agents(recorder)
     return {member.name: member for member in (agent, tracked_agent(recorder), *others)}
 
 

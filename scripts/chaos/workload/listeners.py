@@ -52,7 +52,7 @@ IN_THREADS: Final = frozenset({SLOW, "@bob"})
 PRODUCER_MAILBOX: Final = "@producer-"
 """The mailbox that a producer reads itself, see `self_mailbox`; the producer's number follows."""
 VISIBILITY_S: Final = 2.0
-"""So short that a worker which is stopped loses its messages."""
+"""The shortest visibility timeout; see `visibility_for`."""
 OVERTAKE_MS: Final = 500
 """A critical message certainly overtakes what was published so much later, unless a worker has
 given it back."""
@@ -60,6 +60,15 @@ DELIVERIES: Final = 8
 MANY_DELIVERIES: Final = 100
 """In a session no turn may become a dead letter: a full Redis rejects answers, and that costs
 deliveries."""
+
+
+def visibility_for(lease_s: float) -> float:
+    """The listeners' visibility timeout: so short that a stopped worker loses its messages.
+
+    It is longer than the lease, as by default. A silence of Redis gets a grace period only from
+    half a lease on, so a message has to outlast a shorter one.
+    """
+    return max(VISIBILITY_S, 1.5 * lease_s)
 
 
 def groups_for(channel: str) -> tuple[str, ...]:
@@ -71,10 +80,10 @@ def groups_for(channel: str) -> tuple[str, ...]:
     return {FANOUT_TOPIC: (), BURST_TOPIC: (SLOW,)}.get(channel, (UNORDERED, ORDERED))
 
 
-def listening_agents(recorder: Recorder) -> tuple[Agent, ...]:
+def listening_agents(recorder: Recorder, visibility_s: float) -> tuple[Agent, ...]:
     """Returns ada, bob and dan."""
     ada, bob, dan = agents = tuple(Agent(name) for name in ("ada", "bob", "dan"))
-    options: dict[str, Any] = {"visibility_timeout": VISIBILITY_S, "backoff": BACKOFF}
+    options: dict[str, Any] = {"visibility_timeout": visibility_s, "backoff": BACKOFF}
     _add_topic_listeners(ada, bob, recorder, options | {"max_deliveries": DELIVERIES})
     for agent in (ada, dan):
         _add_mailbox(agent, recorder, options)
@@ -105,10 +114,10 @@ def record_returned_messages(recorder: Recorder) -> None:
     ShardConsumer.settle = recording  # type: ignore[method-assign]
 
 
-def catalog_agent(recorder: Recorder, version: int) -> Agent:
+def catalog_agent(recorder: Recorder, version: int, visibility_s: float) -> Agent:
     """Returns the agent whose listeners differ between the versions 1 and 2."""
     agent = Agent(CATALOG)
-    options: dict[str, Any] = {"visibility_timeout": VISIBILITY_S, "backoff": BACKOFF}
+    options: dict[str, Any] = {"visibility_timeout": visibility_s, "backoff": BACKOFF}
 
     @agent.on(CATALOG_TOPICS[:version], group=CATALOG, **options)
     async def topics(ctx: Context, body: dict[str, Any]) -> None:

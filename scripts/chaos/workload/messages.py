@@ -25,6 +25,7 @@ from chaos.workload.listeners import (
     MAILBOXES,
     PARTICIPANTS,
     TOPICS,
+    VISIBILITY_S,
 )
 from chaos.workload.retry import retry_until_accepted
 from chaos.workload.self_mailbox import MESSAGES_PER_ROUND, SelfMailbox
@@ -56,8 +57,8 @@ SELF_MESSAGES_FIRST: Final = 10
 SELF_MESSAGES_EVERY: Final = 200
 """Messages to itself are first sent after so many messages and turns, and then after so many
 more."""
-SLOW_S: Final = 2.2
-"""Longer than the visibility timeout."""
+SLOW_TIMEOUTS: Final = 1.1
+"""A slow message takes so many visibility timeouts."""
 
 
 class PlannedMessage(NamedTuple):
@@ -70,7 +71,9 @@ class PlannedMessage(NamedTuple):
     kind: str = ""
 
 
-def planned_message(seed: int, producer: int, number: int) -> PlannedMessage:
+def planned_message(
+    seed: int, producer: int, number: int, visibility_s: float = VISIBILITY_S
+) -> PlannedMessage:
     """Message number `number` of a producer; the same each time."""
     rng = random.Random(f"{seed} message {producer} {number}")
     channel = _one_of(rng, CHANNELS)
@@ -79,7 +82,7 @@ def planned_message(seed: int, producer: int, number: int) -> PlannedMessage:
     if channel == BURST_TOPIC:
         return PlannedMessage(channel, "normal", {"seconds": PAUSE_S})
     if kind == "slow" and channel != "session" and channel not in IN_THREADS:
-        body = {"seconds": SLOW_S, "failures": 1}
+        body = {"seconds": SLOW_TIMEOUTS * visibility_s, "failures": 1}
     elif kind == "sleep":
         body["seconds"] = round(rng.uniform(0.01, 0.2), 3)
     elif kind == "flaky" or (kind == "failing" and channel not in TOPICS):
@@ -97,12 +100,20 @@ def _one_of(rng: random.Random, shares: dict[str, int]) -> str:
 class MessageProducer:
     """Sends the messages of one producer. Sessions of an earlier process are left as they are."""
 
-    def __init__(self, seed: int, producer: int, journal: Journal, sent: int) -> None:
+    def __init__(
+        self,
+        seed: int,
+        producer: int,
+        journal: Journal,
+        sent: int,
+        visibility_s: float = VISIBILITY_S,
+    ) -> None:
         """`sent` is how many messages and turns were acknowledged to earlier processes."""
         self._seed = seed
         self._producer = producer
         self._journal = journal
         self._sent = sent
+        self._visibility_s = visibility_s
         self._next_self_messages = sent + SELF_MESSAGES_FIRST
         self._self_mailbox = SelfMailbox(producer, journal)
         self._session = ""
@@ -118,7 +129,7 @@ class MessageProducer:
                 self._self_mailbox.send_and_receive(client, partial(self._send_to_self, client))
                 self._sent += MESSAGES_PER_ROUND
                 continue
-            planned = planned_message(self._seed, self._producer, self._sent)
+            planned = planned_message(self._seed, self._producer, self._sent, self._visibility_s)
             if planned.channel == "session":
                 self._say_turn(client, planned)
                 self._sent += 1

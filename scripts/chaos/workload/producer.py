@@ -20,6 +20,7 @@ from zlib import crc32
 import coordq
 from chaos.history.journal import Journal, all_lines, monotonic_ms
 from chaos.workload.flows import FlowProducer
+from chaos.workload.listeners import visibility_for
 from chaos.workload.messages import MessageProducer
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
@@ -55,7 +56,9 @@ class Producer:
         started = {flow_id for kind, flow_id in records if kind == "flow-submitted"}
         self._flows = FlowProducer(folder / f"{prefix}flow", self._journal, started)
         sent = kinds["published"] + kinds["turn-said"]
-        self._messages = MessageProducer(options.seed, options.number, self._journal, sent)
+        self._messages = MessageProducer(
+            options.seed, options.number, self._journal, sent, visibility_for(options.lease_s)
+        )
         self._tasks = islice(
             planned_tasks(
                 options.seed, options.number, producers=options.producers, lease_s=options.lease_s

@@ -26,12 +26,13 @@ LIMITERS: Final = ("permits:witness", "permits:witness", "alone:witness", "order
 CHANNELS: Final = ("@ada", "@bob", TOPICS[0])
 """They reach an async listener, one in a thread, and an ordered and an unordered group."""
 BETWEEN_CALLS_S: Final = 0.3
-TIMEOUT_S: Final = 30.0
-"""For the tasks that wait for Redis. That time does not count, so a longer pause may not end it."""
 
 
-def send_witnesses(client: Client, folder: Path, until_ms: int) -> None:
-    """Sends one of each kind, ahead of any backlog. Raises CoordqError."""
+def send_witnesses(client: Client, folder: Path, until_ms: int, timeout_s: float) -> None:
+    """Sends one of each kind, ahead of any backlog. Raises CoordqError.
+
+    `timeout_s` is for the tasks that wait for Redis, which must not count against it.
+    """
     shards = client.engine.shards
     plain, _, _, *waiting = WITNESSES
     tasks = [(name, "", shard) for name in WITNESSES for shard in range(shards)]
@@ -42,7 +43,7 @@ def send_witnesses(client: Client, folder: Path, until_ms: int) -> None:
         for name, limiter, shard in tasks:
             options = {"id": new_id(shard), "priority": "critical", "max_attempts": 1}
             limits = {"limits": (limiter,)} if limiter else {}
-            timeout = {"timeout": TIMEOUT_S} if name in waiting else {}
+            timeout = {"timeout": timeout_s} if name in waiting else {}
             journal.write("enqueueing", options["id"], "-", limiter or "-")
             items.append((name, body, options | limits | timeout))
         client.tasks.enqueue_many(items)
