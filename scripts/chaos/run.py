@@ -204,6 +204,10 @@ class _ScheduleRunner:
         if any(self._holds_up(earlier, fault) for earlier in self.injected):
             self._call_at(clock.monotonic() + RETRY_S, partial(self._begin, fault))
             return
+        if fault.kind == LONG_PAUSE and any(one.pid and not one.undone_ms for one in self.injected):
+            self._origin += RETRY_S  # until all workers can take the runs that outlast the pause
+            self._call_at(clock.monotonic() + RETRY_S, partial(self._begin, fault))
+            return
         if fault.kind == LONG_PAUSE:
             self._origin += fault.amount
         injected = inject(self._system, fault)
@@ -211,6 +215,8 @@ class _ScheduleRunner:
         self._call_at(clock.monotonic() + fault.hold_s, partial(self._end, injected))
 
     def _holds_up(self, earlier: InjectedFault, fault: Fault) -> bool:
+        if (earlier.fault.kind, fault.kind) == ("kill-container", LONG_PAUSE):
+            return not earlier.undone_ms  # its task kills one worker after another
         if earlier.fault.target != fault.target:
             return False
         # A new primary has no replica at first. By default, a process then takes a moment to notice

@@ -37,11 +37,11 @@ def test_a_throttled_redis_makes_no_agent_repeat_its_call() -> None:
 @pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.alone
-def test_the_drill_finds_heartbeats_that_are_stuck_behind_outcomes() -> None:
+def test_the_drill_finds_a_worker_that_takes_late_replies_for_lost_claims() -> None:
     """A drill that cannot fail proves nothing. A fast machine's Redis must be throttled harder."""
 
     def finds_the_bug(share: str) -> bool:
-        options = ("--share", share, "--timeout", "90", "--plant-bug", "pages-take-turns")
+        options = ("--share", share, "--timeout", "90", "--plant-bug", "difference-stops-all")
         output = drill("--kinds", "tasks", *options).stdout
         return bool(re.search(r"repeated calls +\d+ FAILED", output))
 

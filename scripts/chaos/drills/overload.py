@@ -29,10 +29,11 @@ PERIOD_S: Final = 0.1
 """Redis is stopped and continued once in this time, as by the CPU quota of a container."""
 START_S: Final = 120
 BUGS: Final = {
-    "pages-take-turns": PlantedBug(
-        "coordq/work/worker/heartbeat.py",
-        "start_awaited(call) for call in calls]",
-        "start_awaited(asyncio.sleep(0, await call)) for call in calls]",
+    # Under load, a worker and Redis often list different claims, because calls are on their way.
+    "difference-stops-all": PlantedBug(
+        "coordq/work/worker/claim_comparison.py",
+        "lost &= claims_now.keys()",
+        "lost = set(claims_now) if in_redis != claims.keys() else set()",
         frozenset(),
     )
 }
