@@ -235,12 +235,12 @@ class Confirmation:
 
     def _is_refused(self, wait_reply: int | Exception, plan: WaitPlan) -> bool:
         """Returns whether the server has rejected WAIT. In the mode `replicas`, that raises."""
-        if isinstance(wait_reply, int):
-            return False
         if "replica instances" in str(wait_reply):
             raise ConnectionError("the server is a replica now")
         with ignore_refused_command():
-            raise wait_reply
+            if isinstance(wait_reply, Exception):
+                raise wait_reply
+            return False
         if plan.mode is Mode.REPLICAS:
             raise unsupported(self._durability.address, "the command WAIT")
         self._durability.can_wait = False

@@ -31,10 +31,6 @@ local stored = is_same_server
     and redis.call('HMGET', META_KEY, 'expected_offset', 'ratings', 'required')
   or {}
 local in_sync = replicas_at(info, tonumber(stored[1]) or 0)
-local ratings = read_ratings(stored[2] or '', info)
-local ignored = 0
-for _, address in ipairs(in_sync) do
-  if is_ignored(ratings, address) then ignored = ignored + 1 end
-end
+local ignored = #in_sync - #without_ignored(read_ratings(stored[2], info), in_sync)
 local _, required = string.gsub(stored[3] or '', ',@', '')
 return { setting or '', can_wait, #in_sync, ignored, math.max(required - #in_sync + ignored, 0) }

@@ -59,21 +59,24 @@ if setting == 'off' then return { 'off', 'alone' } end
 local is_strict = setting == 'replicas' or (not setting and ARG.strict == '1')
 local mode = is_strict and 'replicas' or 'auto'
 local info = replication_info()
-if is_strict and not info then return { mode, 'no-info' } end
+local replication_id = info and info_value(info, 'master_replid:')
 
-if not is_strict then
+-- Returns the status if the mode "auto" need not or cannot wait, and otherwise nil.
+local function find_reason_not_to_wait()
   local has_replicas = info and string.find(info, 'state=online', 1, true)
-  local has_work = has_replicas or (stored_required or '') ~= '' or ARG.is_repeat == '1'
-  if not has_work and not stored_id then return { mode, 'alone' } end
-  if not is_allowed('PERSIST', META_KEY) then return { mode, 'alone' } end
+  local may_be_held = has_replicas or (stored_required or '') ~= '' or ARG.is_repeat == '1'
+  if not (may_be_held or stored_id) or not is_allowed('PERSIST', META_KEY) then return 'alone' end
   if not (info and ARG.can_wait == '1' and is_allowed('WAIT', 0, 0)) then
     if protected then try('HDEL', META_KEY, 'protected') end
-    return { mode, 'alone' }
+    return 'alone'
   end
-  if not has_work then return { mode, 'lost', info_value(info, 'master_replid:') } end
+  if not may_be_held then return 'lost' end
+  return nil
 end
 
-local replication_id = info_value(info, 'master_replid:')
+local reason = not is_strict and find_reason_not_to_wait()
+if reason then return { mode, reason, replication_id } end
+if not info then return { mode, 'no-info' } end
 if info_value(info, 'role:') ~= 'master' then
   if not is_strict and ARG.is_repeat == '0' then return { mode, 'replica' } end
   return redis.error_reply('READONLY this server is a replica now.')
@@ -91,16 +94,23 @@ local UNWATCHED_MS = 3000
 
 local current_offset = info_value(info, 'master_repl_offset:')
 local is_same_server = stored_id == replication_id
--- Ignore what was stored on another primary, because it describes that primary's replicas.
-local stored = is_same_server
-    and redis.call('HMGET', META_KEY, 'sampled_at', 'expected_offset', 'ratings')
-  or {}
-local since_sample_ms = math.abs(now - (tonumber(stored[1]) or 0)) -- the clock may have gone back
-local ratings = {}
-local keeping_up = {}
 local required = {}
 local required_entries = {}
 local changes = {}
+
+-- Reads fields about the replicas. Returns none if they were stored on another primary.
+local function read_own(...)
+  if is_same_server then return unpack(redis.call('HMGET', META_KEY, ...)) end
+end
+
+local sampled_at, expected_offset, stored_ratings =
+  read_own('sampled_at', 'expected_offset', 'ratings')
+local ratings = {}
+if not is_strict then
+  ratings = read_ratings(stored_ratings, info)
+  add_ratings(ratings, ARG.near, 0)
+  add_ratings(ratings, ARG.far, now + FAR_MS)
+end
 
 local function change(field, value)
   changes[#changes + 1] = field
@@ -121,14 +131,16 @@ local function count_departures()
   return full + partial - tonumber(info_value(info, 'connected_slaves:'))
 end
 
-local function take_sample()
-  local last = is_same_server and redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
-    or {}
+local function sample_if_due()
+  local since_sample_ms = math.abs(now - (tonumber(sampled_at) or 0)) -- clocks can go back
+  if since_sample_ms < SAMPLE_MS then return end
+  local last_offset, last_departures = read_own('sampled_offset', 'departures')
   local departures = count_departures()
+  local has_departure = departures > (tonumber(last_departures) or 0)
+  local was_waiting = is_strict or (is_same_server and protected == '1')
   -- Check for departures only after a time without calls. If every departure caused a pause, a
   -- replica whose full sync keeps failing would stop all work.
-  local was_waiting = is_strict or (is_same_server and protected == '1')
-  if was_waiting and since_sample_ms >= UNWATCHED_MS and departures > (tonumber(last[2]) or 0) then
+  if was_waiting and has_departure and since_sample_ms >= UNWATCHED_MS then
     -- A replica disconnected while this script was not being called, and may have been promoted to
     -- primary. Its address is not known, so no call is confirmed for GRACE_MS.
     add_required('unknown', now)
@@ -137,33 +149,13 @@ local function take_sample()
   change('replication_id', replication_id)
   change('sampled_at', now)
   change('sampled_offset', current_offset)
-  change('expected_offset', last[1] or 0)
+  change('expected_offset', last_offset or 0)
   change('departures', departures)
-end
-
--- Loads the ratings, and adds those of the caller. A near replica stays near, so that a busy
--- primary does not end the waiting.
-local function load_ratings()
-  ratings = read_ratings(stored[3] or '', info)
-  for address in string.gmatch(ARG.near, '%S+') do
-    ratings[address] = ratings[address] or 0
-  end
-  for address in string.gmatch(ARG.far, '%S+') do
-    ratings[address] = ratings[address] or now + FAR_MS
-  end
-end
-
-local function store_ratings()
-  local entries = {}
-  for address, rating in pairs(ratings) do
-    entries[#entries + 1] = string.format('%s@%.0f', address, rating)
-  end
-  change('ratings', table.concat(entries, ' '))
 end
 
 -- Requires the replicas that keep up now. Also requires those in `stored_entries`, which were
 -- required before, unless they have been missing for `grace_ms`.
-local function require_known_replicas(stored_entries, grace_ms)
+local function require_known_replicas(keeping_up, stored_entries, grace_ms)
   local unmatched = {}
   for _, address in ipairs(keeping_up) do
     add_required(address, 0)
@@ -182,32 +174,41 @@ local function require_known_replicas(stored_entries, grace_ms)
   end
 end
 
-if not is_strict then load_ratings() end
-local unrated = {}
-for _, address in ipairs(replicas_at(info, tonumber(stored[2]) or 0)) do
-  if not is_ignored(ratings, address) then keeping_up[#keeping_up + 1] = address end
-  if not (is_strict or ratings[address]) then unrated[#unrated + 1] = address end
-end
-local entries_before = is_same_server and stored_required or ''
-local _, count_before = string.gsub(entries_before, ',@', '') -- This leaves out "unknown".
-local is_cut_off = not is_strict and #keeping_up == 0 and count_before > 1
-require_known_replicas(entries_before, is_cut_off and CUT_OFF_GRACE_MS or GRACE_MS)
-if since_sample_ms >= SAMPLE_MS then take_sample() end
-
--- Without any replica, a call is held up only in the mode "replicas", or by the Sentinels.
-local fewest = (is_strict or ARG.is_repeat == '1') and 1 or 0
-if #keeping_up < math.max(#required, fewest) then change('stalled_at', now) end
-if not is_same_server then change('was_protected', protected or 0) end
-change('protected', #required >= math.max(#replicas_at(info, 0), 1) and 1 or 0)
-change('required', table.concat(required_entries, ' '))
-store_ratings()
-
-local status = is_cut_off and 'cut-off' or 'wait'
--- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
-if try('PERSIST', META_KEY) then
+-- Stores the replicas' state, and returns whether Redis has accepted the write.
+local function store_state(keeping_up)
+  -- Without any replica, a call is held up only in the mode "replicas", or by the Sentinels.
+  local fewest = (is_strict or ARG.is_repeat == '1') and 1 or 0
+  if #keeping_up < math.max(#required, fewest) then change('stalled_at', now) end
+  if not is_same_server then change('was_protected', protected or 0) end
+  change('protected', #required >= math.max(#replicas_at(info, 0), 1) and 1 or 0)
+  change('required', table.concat(required_entries, ' '))
+  change('ratings', encode_ratings(ratings))
+  -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
+  if not try('PERSIST', META_KEY) then return false end
   redis.call('HSET', META_KEY, unpack(changes))
-else
-  status = 'read-only'
+  return true
 end
-if #required == 0 and not is_strict then status = 'lost' end
-return { mode, status, replication_id, required, tonumber(current_offset), unrated, now_us }
+
+local function list_unrated(keeping_up)
+  local unrated = {}
+  for _, address in ipairs(is_strict and {} or keeping_up) do
+    if not ratings[address] then unrated[#unrated + 1] = address end
+  end
+  return unrated
+end
+
+local function prepare()
+  local keeping_up = without_ignored(ratings, replicas_at(info, tonumber(expected_offset) or 0))
+  local entries_before = is_same_server and stored_required or ''
+  local _, count_before = string.gsub(entries_before, ',@', '') -- This leaves out "unknown".
+  local is_cut_off = not is_strict and #keeping_up == 0 and count_before > 1
+  require_known_replicas(keeping_up, entries_before, is_cut_off and CUT_OFF_GRACE_MS or GRACE_MS)
+  sample_if_due()
+  local status = is_cut_off and 'cut-off' or 'wait'
+  if not store_state(keeping_up) then status = 'read-only' end
+  if #required == 0 and not is_strict then status = 'lost' end
+  local offset = tonumber(current_offset)
+  return { mode, status, replication_id, required, offset, list_unrated(keeping_up), now_us }
+end
+
+return prepare()

@@ -1,4 +1,4 @@
-"""Measures how much longer calls take if they wait for replicas, as they do by default.
+"""Measures how much longer calls take if they wait for the replicas.
 
 Two namespaces share one primary with two replicas, and take turns. All servers are on this machine:
 on a network, each wait also takes a round trip to the slowest replica.
@@ -82,7 +82,7 @@ def durability() -> Figures:
     figures: Figures = {}
     with _primary_with_replicas() as primary:
         off_url = f"{primary.url}?ns=off"
-        on_url = f"{primary.url}?ns=on"
+        on_url = f"{primary.url}?ns=on&durability=replicas"
         for name, measure_ms in _WORKLOADS.items():
             with connect(off_url) as off, connect(on_url) as on:
                 turn_off(off.engine)

@@ -48,6 +48,7 @@ from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.data_loss import adopt_redis_time
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_time
 from coordq.errors import CoordqError, invalid_agent, is_error
@@ -863,7 +864,8 @@ class ChildMain:
                 for page in list(chunks(on_shard, SMALL_PAGE)) or [[]]:
                     await self._engine.run(release(shard, page, claimants=claimants))
 
-        await last_call(release_all(), f"{len(members)} claims could not be released", log=_log)
+        with skip_replica_wait():  # A missing replica would use up the time for the last call.
+            await last_call(release_all(), f"{len(members)} claims could not be released", log=_log)
 
     async def _close(self) -> int:
         """Sends the last counters, closes the parts of the child, and returns the exit code."""
