@@ -71,6 +71,12 @@ def _replicas_at(info: bytes, offset: int) -> list[bytes]:
     return [address for address, reached in replicas if int(reached) >= offset]
 
 
+def _raise_unless_refusal(error: Exception) -> None:
+    """Raises an error reply, unless it says that the server lacks or denies the command."""
+    with ignore_refused_command():
+        raise error
+
+
 class Confirmation:
     """Tracks one request's wait for the replicas.
 
@@ -235,12 +241,11 @@ class Confirmation:
 
     def _is_refused(self, wait_reply: int | Exception, plan: WaitPlan) -> bool:
         """Returns whether the server has rejected WAIT. In the mode `replicas`, that raises."""
+        if isinstance(wait_reply, int):
+            return False
         if "replica instances" in str(wait_reply):
             raise ConnectionError("the server is a replica now")
-        with ignore_refused_command():
-            if isinstance(wait_reply, Exception):
-                raise wait_reply
-            return False
+        _raise_unless_refusal(wait_reply)
         if plan.mode is Mode.REPLICAS:
             raise unsupported(self._durability.address, "the command WAIT")
         self._durability.can_wait = False
