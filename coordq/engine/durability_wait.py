@@ -151,6 +151,10 @@ class Confirmation:
             reason = "durability was turned off" if plan.mode is Mode.OFF else "they cannot wait"
             self._end_stall(reason)
             return True
+        if plan.status == "replica" and self._durability.address.kind == "sentinel":
+            # A former primary may still have a write that its successor lacks. A repeated call
+            # would find it there, and take it for stored.
+            raise ConnectionError("the server is a replica now")
         if plan.status == "replica" or (plan.mode is Mode.AUTO and dry_run.current()):
             return True
         if self._first is None:
