@@ -33,7 +33,8 @@ WRITES: Final = """del unlink copy rename renamenx expire expireat pexpire pexpi
 # directly, and the others are optional in scripts. tests/engine/test_acl.py checks that none is
 # missing.
 _EXTRA_COMMANDS: Final = {
-    "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub wait",
+    "reader": """evalsha ping info select client|setname cluster|slots xread pubsub|numsub wait
+        smismember""",
     "writer": "blpop bzpopmin memory|usage",
     "admin": "scan eval script|load",
 }

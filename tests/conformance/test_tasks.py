@@ -340,7 +340,7 @@ def test_the_async_client_does_the_same(
 
 
 def test_heartbeats_keep_claims(engine_url: str, namespace: str) -> None:
-    """A claim finds its worker's lease by a hash, which the server has to compute in Lua."""
+    """A claim finds its worker's lease by a hash, which each server's Lua has to compute alike."""
 
     async def scenario() -> None:
         async with await open_async_engine(engine_url, namespace=namespace) as engine:

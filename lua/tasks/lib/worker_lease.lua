@@ -10,7 +10,11 @@ such claims, and so do the workers of releases up to 0.5.0.
 ]]
 --- @include lib/clock
 local function worker_score(worker)
-  local hash = tonumber(string.sub(redis.sha1hex(worker), 1, 12), 16)
+  -- The name as a number, modulo a prime just below 2 ^ 44, so that every product is exact.
+  local bytes, hash = { string.byte(worker, 1, -1) }, 0
+  for i = 1, #bytes do
+    hash = (hash * 256 + bytes[i]) % 17592186044399
+  end
   return string.format('%d', LEASE.FIRST_WORKER_SCORE + hash)
 end
 
