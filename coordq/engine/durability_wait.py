@@ -28,6 +28,7 @@ from coordq.engine import dry_run
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline
 from coordq.engine.durability import PREPARE_WAIT, Durability, Mode, WaitPlan, unsupported
 from coordq.engine.durability_distance import NEAR_US
+from coordq.engine.reconnect import is_deduplicated
 from coordq.engine.redis_errors import NoScriptError, ignore_refused_command, translate
 from coordq.engine.wire import pack
 from coordq.errors import NotReplicated
@@ -84,8 +85,11 @@ class Confirmation:
     writes. The first round must use the request's connection, to learn which server has the data.
     """
 
-    def __init__(self, durability: Durability, shard: int, deadline: Deadline) -> None:
+    def __init__(
+        self, durability: Durability, shard: int, deadline: Deadline, operation: str
+    ) -> None:
         self._durability = durability
+        self._operation = operation
         self._shard = shard
         self._replicas = durability.shards[shard]
         self._deadline = deadline
@@ -151,7 +155,9 @@ class Confirmation:
             reason = "durability was turned off" if plan.mode is Mode.OFF else "they cannot wait"
             self._end_stall(reason)
             return True
-        if plan.status == "replica" and self._durability.address.kind == "sentinel":
+        if plan.status == "replica" and (
+            self._durability.address.kind == "sentinel" or is_deduplicated(self._operation)
+        ):
             # A former primary may still have a write that its successor lacks. A repeated call
             # would find it there, and take it for stored.
             raise ConnectionError("the server is a replica now")

@@ -86,14 +86,14 @@ class EngineBase:
             return Deadline(self._closing.left_s)
         return Deadline(call_limit_s.get() or self.call_timeout_s)
 
-    def new_confirmation(self, shard: int, deadline: Deadline) -> Confirmation:
+    def new_confirmation(self, shard: int, deadline: Deadline, operation: str) -> Confirmation:
         """Begins the wait for the replicas; see `coordq.engine.durability_wait`."""
         # After `limit_only_retries`, calls have no deadline, so a wait for replicas could last
         # forever. Give that wait its own deadline. If it expires, the process retries the call
         # itself.
         if not self._has_deadlines:
             deadline = Deadline(REPLY_TIMEOUT_S)
-        return Confirmation(self.durability, shard, deadline)
+        return Confirmation(self.durability, shard, deadline, operation)
 
     def mark_outdated(self, shard: int) -> None:
         """Makes the next connection to a shard look up the server's address again.

@@ -469,7 +469,9 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             self._deadline.postpone(block_s)
         try:
             if self._engine.durability.applies_to(operation, self.shard):
-                reply = await self._exchange_confirmed(connection, packed, wait_s, block_s)
+                reply = await self._exchange_confirmed(
+                    connection, packed, operation, wait_s, block_s
+                )
             else:
                 with self._time_limit(connection, wait_s, block_s):
                     [reply] = await self._request(connection, [packed])
@@ -510,15 +512,15 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         return translated
 
     async def _exchange_confirmed(
-        self, connection: C, packed: bytes, wait_s: float, block_s: float
+        self, connection: C, packed: bytes, operation: str, wait_s: float, block_s: float
     ) -> Any:
         """Sends a request, and returns its reply once the replicas have caught up."""
         engine = self._engine
         if not block_s and engine.durability.needs_replica_check(self.shard):
-            check = engine.new_confirmation(self.shard, self._deadline)
+            check = engine.new_confirmation(self.shard, self._deadline, operation)
             await self._wait_for_replicas(check, connection)
             wait_s = self._deadline.limit(wait_s)
-        confirmation = engine.new_confirmation(self.shard, self._deadline)
+        confirmation = engine.new_confirmation(self.shard, self._deadline, operation)
         requests = [packed, *confirmation.next_round()]
         reply, *replies = await self._exchange(connection, requests, wait_s, block_s)
         if isinstance(reply, Exception):

@@ -66,14 +66,16 @@ class OutageRecord:
     """Remembers an engine's last outage, which is a series of failed attempts."""
 
     def __init__(self) -> None:
-        self._began_at = self._failed_at = -math.inf
+        self._began_at = -math.inf
+        self.failed_at = -math.inf
+        """When a connection last failed, in monotonic seconds."""
 
     def note_failure(self) -> None:
         """Records that a connection has failed just now."""
         now = monotonic()
-        if now - self._failed_at > 2 * REPLY_TIMEOUT_S:
+        if now - self.failed_at > 2 * REPLY_TIMEOUT_S:
             self._began_at = now
-        self._failed_at = now
+        self.failed_at = now
 
     @property
     def is_recent(self) -> bool:
@@ -82,13 +84,13 @@ class OutageRecord:
         They get as much time as the outage took, as in lua/tasks/reclaim_expired.lua. A single
         failure is no outage, but a connection that was reset.
         """
-        took_s = self._failed_at - self._began_at
+        took_s = self.failed_at - self._began_at
         if not took_s > OUTAGE_MIN_S:
             return False
         # The outage began up to one attempt before its first failure, and ended as long after its
         # last.
         grace_s = min(took_s + REPLY_TIMEOUT_S, LEASE.OUTSIDE_GRACE_MAX_MS / 1000)
-        return monotonic() < self._failed_at + REPLY_TIMEOUT_S + grace_s
+        return monotonic() < self.failed_at + REPLY_TIMEOUT_S + grace_s
 
 
 def note_sent(call: Call[Any]) -> None:
@@ -100,13 +102,18 @@ def note_sent(call: Call[Any]) -> None:
         call.first_sent_at = monotonic()
 
 
+def is_deduplicated(operation: str) -> bool:
+    """Returns whether an operation is a write whose repeat Redis answers from stored data."""
+    return operation in _WITHOUT_RECEIPT or ("/" in operation and scripts.load(operation).runs_once)
+
+
 def check_may_repeat(call: Call[Any], address: RedisURL) -> None:
     """Raises RedisUnreachable if it is too late for Redis to deduplicate a retry of the call."""
     if call.first_sent_at is None or monotonic() - call.first_sent_at < REPEAT_MAX_S:
         return
     if current_claims.get() or owner_of_caller():
         return
-    if call.script in _WITHOUT_RECEIPT or scripts.load(call.script).runs_once:
+    if is_deduplicated(call.script):
         # Clear the time of the first attempt, so that this check does not block a caller who
         # decides to run the call again.
         call.first_sent_at = None

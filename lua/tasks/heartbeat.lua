@@ -14,8 +14,7 @@ Returns  {known, expires_in_ms, held, {cancelled claim, ...}}
                         the removal even if a reply is lost
          expires_in_ms  the time until the next lease expires on this shard. Call
                         tasks/reclaim_expired after this time, or at once if it is 0 or negative
-         held           how many claims the worker holds. If it expects another number, it should
-                        call tasks/list_worker_claims
+         held           how many claims the worker holds; see tasks/list_worker_claims
          cancelled claim  a claim of this worker, as "<task ID>|<fencing token>", whose task was
                         cancelled or has timed out. The worker normally knows that from its inbox,
                         so each call checks only a sample of the shard's cancelled tasks

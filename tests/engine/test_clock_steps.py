@@ -113,13 +113,13 @@ def test_a_step_forward_takes_no_claim_away(
 ) -> None:
     """Not even before anybody has noticed it. The lease then has the time that it had left."""
     shard.enqueue()
-    claim = shard.claim_only(lease_ms=600_000)
+    shard.claim_only(lease_ms=600_000)
     step(server, HOUR_S)
 
     assert shard.reclaim_expired().count == 0
     watch()
     watch()
-    assert 5 < minutes_left(shard, "lease", claim.key) < 15
+    assert 5 < minutes_left(shard, "worker-leases", WORKER) < 15
     assert caplog.text.count("clock of Redis has stepped forward") == 1
 
 
@@ -212,22 +212,6 @@ def test_racing_processes_move_each_timer_once(server: Server, shard: ShardClien
     assert 5 < minutes_left(shard, "worker-leases", WORKER) < 15
     assert 5 < minutes_left(shard, "due", retried.id) < 15
     assert minutes_left(shard, "due", delayed) > 60
-
-
-def test_a_lease_that_was_renewed_with_the_old_time_is_moved_again(
-    server: Server, shard: ShardClient, watch: Callable[[], None]
-) -> None:
-    """Its worker may die before it learns of the step."""
-    shard.enqueue()
-    claim = shard.claim_only()
-    old_ms = shard.now_ms()
-    step(server, -HOUR_S)
-    watch()
-    shard.execute("ZADD", shard.key("workers"), old_ms, WORKER)
-    shard.execute("ZADD", shard.key("lease"), old_ms + 10_000, claim.key)
-    watch()
-
-    assert minutes_left(shard, "lease", claim.key) < 5
 
 
 @pytest.mark.parametrize(

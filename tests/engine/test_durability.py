@@ -542,7 +542,7 @@ def new_confirmation() -> Confirmation:
     """The wait of a call, to which a test gives the replies of Redis."""
     address = parse("redis://h?durability=replicas")
     state = durability.Durability(address, CommandEncoder(address.namespace), lambda _: None)
-    return Confirmation(state, 0, NO_DEADLINE)
+    return Confirmation(state, 0, NO_DEADLINE, "GET")
 
 
 def round_of(

@@ -17,6 +17,7 @@ from coordq.engine._sync.durability_setting import read_status
 from coordq.engine.call import Call
 from coordq.engine.durability import DurabilityStatus, Mode, WaitPlan, skip_replica_wait
 from coordq.errors import NotReplicated, RedisUnreachable
+from coordq.work.tasks.calls.enqueue import enqueue
 from tests.clusters import Cluster
 from tests.engine.test_durability import (
     IMPATIENT_S,
@@ -32,6 +33,7 @@ from tests.redis_users import add_user, denials
 from tests.replicas import Pair, Sentinel, Trio, cut, resume_replication, wait_for_replication
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
+from tests.work.shard_client import task_request
 
 META = meta_key("main")
 NEVER_MS = 3_600_000
@@ -450,3 +452,16 @@ def test_a_failover_in_a_cluster_loses_nothing(server_binary: Path, failover: st
 
         assert all(has_task(replica, task_id) for task_id in ids)
         assert not any(loss.certain for loss in client.fleet.data_losses())
+
+
+def test_a_former_primary_does_not_confirm_a_repeated_enqueue(pair: Pair) -> None:
+    """It still has the task, but will lose it when it copies its successor. Reads still work."""
+    with connect(pair.master.url, redis_timeout=IMPATIENT_S) as client:
+        call = enqueue(task_request())
+        stored = client.engine.run(call)
+        pair.master.ask("REPLICAOF", "127.0.0.1", "1")
+        pair.master.config(replica_serve_stale_data="yes")
+
+        with pytest.raises(RedisUnreachable, match="replica"):
+            client.engine.run(call)
+        assert client.tasks.get(stored.id).state == "ready"

@@ -218,7 +218,7 @@ HEALTHY_INFO = {
         ({}, "persistence", "ok", "append-only file is on"),
         ({"aof_last_write_status": "err"}, "persistence", "bad", "cannot write its append-only"),
         ({"rdb_last_bgsave_status": "err"}, "persistence", "bad", "its last snapshot"),
-        ({"aof_enabled": "0"}, "persistence", "warn", "off."),
+        ({"aof_enabled": "0"}, "persistence", "warn", "nothing has been saved"),
         (
             {"aof_enabled": "0", "rdb_last_save_time": "9" * 10},
             "persistence",

@@ -10,6 +10,7 @@ import coordq
 from tests.servers import Server
 from tests.upgrade.recording import RECORDINGS, load, record
 from tests.upgrade.versions import PRESENT, Deployment, WorkWentWrong, changed_copy
+from tests.waiting import wait_until
 
 PLANTED_CHANGES = {
     "renamed-key": (r"""(?<=['"}])journal:""", "steps:"),
@@ -40,6 +41,15 @@ def finish_recording(recording: Path, version: Path, server: Server, home: Path)
         load(recording, deployment)
         deployment.start_fleet(version)
         deployment.finish(version)
+
+
+def take_over_killed_tasks(deployment: Deployment) -> None:
+    """The changelog's step before a rollback, since 0.5.0 does not read the leases of workers."""
+    supervisor = deployment.start(PRESENT, "-m", "coordq", "supervisor")
+    with coordq.connect(deployment.server.url) as client:
+        wait_until(lambda: not client.tasks.list(state="running"), what="the takeover")
+    supervisor.terminate()
+    supervisor.wait()
 
 
 @pytest.mark.parametrize(
@@ -77,6 +87,8 @@ def test_the_last_release_and_this_code_share_a_redis(
 
     with Deployment(server, tmp_path / "home", application_of=pinned) as deployment:
         deployment.begin(versions[begins])
+        if (begins, fleets) == ("new", ["old"]):
+            take_over_killed_tasks(deployment)
         for name in fleets:
             deployment.start_fleet(versions[name])
         deployment.finish(versions[client])

@@ -176,11 +176,11 @@ class ShardClient:
     ) -> beating.HeartbeatReply:
         """Send a heartbeat."""
         request = beating.HeartbeatRequest(worker, info, lease_ms)
-        return self.run(beating.heartbeat(self.shard, request))
+        return self.engine.run(beating.heartbeat(self.shard, request))
 
     def claims_of(self, worker: str = WORKER) -> set[str]:
         """Return the keys of the claims that live under a worker's lease."""
-        return self.run(beating.list_worker_claims(self.shard, worker))
+        return self.engine.run(beating.list_worker_claims(self.shard, worker))
 
     def reclaim_expired(self, limit: int = 100) -> beating.ReclaimResult:
         """Take back expired claims."""

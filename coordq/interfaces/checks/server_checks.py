@@ -255,7 +255,9 @@ def _persistence(info: dict[str, str]) -> CheckFinding:
     started_s = now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
     has_snapshot = int(info.get("rdb_last_save_time", 0)) > started_s
     problem = (
-        "only snapshots: a crash loses all later changes" if has_snapshot else "persistence is off"
+        "only snapshots: a crash loses all later changes"
+        if has_snapshot
+        else "nothing has been saved yet"
     )
     message = f"{problem}. {_append_only_advice(info)}"
     found = finding("persistence", "warn", message, aof=False)

@@ -40,13 +40,10 @@ class ClaimComparison:
         """How many claims the worker has lost on this shard."""
 
     @property
-    def is_allowed(self) -> bool:
-        """Whether a lease has passed since the last comparison.
-
-        A busy worker's count of claims nearly always differs from Redis's, because some calls are
-        in flight. So a difference must not cause a comparison each time.
-        """
-        return clock.monotonic() - self._compared_at >= self._lease_s
+    def is_due(self) -> bool:
+        """Whether a lease has passed since the last comparison, or Redis may have been replaced."""
+        has_reconnected = self._engine.last_outage.failed_at > self._compared_at
+        return has_reconnected or clock.monotonic() - self._compared_at >= self._lease_s
 
     async def run(self) -> None:
         """Stops the runs of lost claims, and releases unknown claims. Raises CoordqError."""

@@ -3,9 +3,8 @@
 The parent sends the heartbeats. In a child, a handler that blocks the event loop or holds the GIL
 would make a healthy process look dead.
 
-A heartbeat names no claim, so it costs the same for any number of tasks. Its reply counts the
-worker's claims. If the children hold another number, or the lease may have ended, the parent
-compares the claims in the background; see `claim_comparison.py`.
+A heartbeat names no claim, so it costs the same for any number of tasks. Instead, the parent now
+and then compares its children's claims with Redis's in the background; see `claim_comparison.py`.
 """
 
 from __future__ import annotations
@@ -207,9 +206,9 @@ class Heartbeat:
         # The children learn of the renewal only once the runs of lost claims were told to stop.
         if not may_have_lost_claims:
             self.child_pool.confirm(shard, state.renewed_at)
-        # The children count the claims of all shards together.
-        counts_differ = sum(each.held for each in self._shards) != self.child_pool.running()
-        is_due = may_have_lost_claims or (counts_differ and state.comparison.is_allowed)
+        # Equal counts prove nothing: Redis may have lost a call that ended one claim and made one.
+        has_claims = state.held or self.child_pool.running()
+        is_due = may_have_lost_claims or (has_claims and state.comparison.is_due)
         if is_due and not state.comparing:
             state.comparing.start(self._compare_claims(shard))
 

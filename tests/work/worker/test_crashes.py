@@ -438,6 +438,6 @@ def _exists(pid: int) -> bool:
 
 
 def _lease_end_ms(client: Client) -> float:
-    """Return when the lease of the only claim ends."""
-    lease = keys.lease(keys.root(client.namespace, 0))
+    """Return when the lease of the only worker ends."""
+    lease = keys.worker_leases(keys.root(client.namespace, 0))
     return float(client.engine.execute(0, "ZRANGE", lease, 0, 0, "WITHSCORES")[1])

@@ -10,6 +10,7 @@ import pytest
 from coordq import Client, connect
 from coordq.base import clock
 from coordq.work.tasks.calls.claim import claim
+from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker.child.backend.redis_waits import REDIS_TIMEOUT_S
 from tests.fixtures.processes import NewWorker
 from tests.proxy import LossyProxy
@@ -58,6 +59,13 @@ def isolated(path: str):
 async def listener(path: str):
     await gate(path)
 
+@agent.on("ledger", visibility_timeout=3, ordered=True)
+async def ordered_listener(path: str):
+    try:
+        await gate(path)
+    finally:
+        note(path + ".ended")
+
 @agent.task
 async def step(ctx: Context, path: str, limits: list[str] = []):
     await ctx.step.options(limits=limits)("gate", gate, path)
@@ -89,6 +97,11 @@ def enqueues_isolated(ctx: Context, path: str):
 
 @agent.task(timeout=11, max_attempts=1)
 async def enqueues_on_loop(path: str):
+    await gate(path)
+    return follow_up.delay().id
+
+@agent.task(timeout=11, max_attempts=1, isolation="process")
+async def enqueues_on_isolated_loop(path: str):
     await gate(path)
     return follow_up.delay().id
 """
@@ -181,6 +194,29 @@ def test_only_runs_that_must_be_alone_stop_before_the_lease_ends(
     assert [(task.attempt, task.crashes) for task in client.tasks.list()] == [(1, 0)] * 4
 
 
+def test_a_call_that_blocks_the_loop_does_not_delay_those_stops(
+    server: Server, client: Client, start: Callable[[str], WorkerProcess], tmp_path: Path
+) -> None:
+    """`delay` would wait for Redis on the loop, which has to stop the task and the listener."""
+    client.limits.set("one", concurrency=1)
+    worker = start(server.url)
+    alone, ordered, blocking = (tmp_path / name for name in ("alone", "ordered", "blocking"))
+    client.tasks.enqueue("thread", {"path": str(alone)}, limits=["one"])
+    client.bus.publish("ledger", {"path": str(ordered)})
+    client.tasks.enqueue("enqueues_on_loop", {"path": str(blocking)})
+    wait_until(lambda: all(map(started, (alone, ordered, blocking))), what="the starts")
+
+    server.pause()
+    try:
+        blocking.touch()
+        worker.wait_for("it must run alone")
+        wait_until(lambda: started(tmp_path / "ordered.ended"), what="the listener's stop")
+    finally:
+        server.resume()
+        alone.touch()
+        ordered.touch()
+
+
 def test_a_worker_that_is_cut_off_starts_no_step(
     server: Server, client: Client, start: Callable[[str], WorkerProcess], tmp_path: Path
 ) -> None:
@@ -207,7 +243,7 @@ def test_a_worker_that_is_cut_off_starts_no_step(
 @pytest.mark.parametrize(
     "names",
     [
-        ("enqueues_async", "enqueues_in_thread", "enqueues_isolated"),
+        ("enqueues_async", "enqueues_in_thread", "enqueues_isolated", "enqueues_on_isolated_loop"),
         pytest.param(("enqueues_on_loop",), marks=pytest.mark.long),
     ],
 )
@@ -248,3 +284,22 @@ def test_a_claim_that_no_child_knows_is_released(
 
     task = handle.describe()
     assert (task.state, task.attempt, task.crashes) == ("ready", 0, 0)
+
+
+def test_a_lost_claim_is_noticed_although_redis_counts_as_many(
+    client: Client, server: Server, new_worker: NewWorker, tmp_path: Path
+) -> None:
+    """Redis has lost a call that ended one task and claimed the next."""
+    new_worker(server.url, beat_s=0.2, lease_s=2, concurrency=1)
+    gate = tmp_path / "gate"
+    running = client.tasks.enqueue("gated", {"path": str(gate)})
+    ((_, _, fence),) = wait_until(lambda: started(gate), what="the start")
+    (name,) = [view.name for view in client.workers.list()]
+    ended = client.tasks.enqueue("unserved")
+
+    client.engine.run(claim(0, claim_request(served=["unserved"], claimant=f"{name}/0.0:lost")))
+    client.engine.run(release(0, [f"{running.id}|{fence}"]))
+
+    wait_until(lambda: len(started(gate)) == 2, what="a new run in the only slot")
+    wait_until(lambda: ended.describe().state == "ready", what="the release")
+    gate.touch()

@@ -151,7 +151,7 @@ class MessageDispatcher:
         slots: int,
     ) -> None:
         self.running: dict[str, MessageClaim] = {}
-        """Maps the claim key of each running message to the consumer that received it."""
+        """The claims of the running messages, by key."""
         self._queues = {listener.name: _ListenerQueue(listener, slots) for listener in listeners}
         self._handle = handle
         self._on_room = on_room

@@ -194,6 +194,14 @@ class MessageConsumer:
             if id(claim.entry.received) in lost_ids:
                 self._executor.cancel(key, "lost")
 
+    def stop_ordered_if_expired(self) -> None:
+        """Stops ordered listeners if Redis is silent and may give their topics to other workers."""
+        expired = {consumer.shard for consumer in self._consumers if consumer.held.has_expired}
+        if expired:
+            for key, claim in list(self._dispatcher.running.items()):
+                if claim.listener.ordered and claim.shard in expired:
+                    self._executor.cancel(key, "lost")
+
     def return_stale_prefetch(self) -> None:
         """Returns stale prefetched messages to Redis, since other consumers may be idle."""
         for consumer, claim in self._dispatcher.remove_stale_prefetch():

@@ -399,6 +399,11 @@ class HeldMessages:
         """Waits until every received entry has been acknowledged or handed back to Redis."""
         await self._empty.wait()
 
+    @property
+    def has_expired(self) -> bool:
+        """Whether Redis has confirmed no extension for a whole visibility timeout."""
+        return clock.monotonic() - self._claim_table.extended_s(self._shard) > self._visibility_s
+
     async def extend(
         self,
         engine: AsyncEngine,

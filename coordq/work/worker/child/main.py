@@ -33,7 +33,7 @@ import random
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -291,6 +291,7 @@ class ChildMain:
             slots=settings.concurrency,
         )
         self._redis_waits.executor = self._executor
+        self._redis_waits.loop_needed_in_s = self._exclusive_runs_stop_in_s
         self._executor.may_have_lost = lambda claim: self._is_silent(shard_of(claim.id))
         self._executor.threads.watch_loop()
         await self._executor.boot()
@@ -598,6 +599,7 @@ class ChildMain:
             self._stop_exclusive_runs(consumer.shard)
         if self._messages:
             self._messages.write_counters()
+            self._messages.stop_ordered_if_expired()
             self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
             self._recycle(reason)
@@ -720,20 +722,30 @@ class ChildMain:
         """Returns whether the worker's lease on a shard is about to end, or may have ended."""
         return self._claim_table.unconfirmed_s(shard) > self._settings.safe_silence_s
 
+    def _exclusive_claims(self) -> Iterator[ActiveClaim]:
+        """Yields the running claims that were promised to run alone."""
+        for active in list(self._slots.active.values()):
+            is_running = not active.ended and active.reason != LOST
+            claim = active.claim
+            if is_running and (claim.is_exclusive or self._executor.has_exclusive_step(claim)):
+                yield active
+
+    def _exclusive_runs_stop_in_s(self) -> float:
+        shards = {shard_of(active.claim.id) for active in self._exclusive_claims()}
+        silent_s = max(map(self._claim_table.unconfirmed_s, shards), default=-math.inf)
+        return self._settings.safe_silence_s - silent_s
+
     def _stop_exclusive_runs(self, shard: int) -> None:
         """Stops the runs that were promised to run alone, before another worker may take over."""
         if not self._is_silent(shard):
             return
-        for active in list(self._slots.active.values()):
-            claim = active.claim
-            is_running = not active.ended and active.reason != LOST
-            is_exclusive = claim.is_exclusive or self._executor.has_exclusive_step(claim)
-            if is_running and is_exclusive and shard_of(claim.id) == shard:
+        for active in self._exclusive_claims():
+            if shard_of(active.claim.id) == shard:
                 _log.warning(
                     "task %s (%s) is stopped: it must run alone, and no heartbeat was answered "
                     "for %s",
-                    claim.id,
-                    claim.name,
+                    active.claim.id,
+                    active.claim.name,
                     format_duration(self._claim_table.unconfirmed_s(shard) * 1000),
                 )
                 self._runner.cancel(active, LOST)

@@ -17,7 +17,7 @@ def test_a_heartbeat_keeps_all_claims_of_its_worker(shard: ShardClient) -> None:
 
     reply = shard.heartbeat(lease_ms=LEASE_MS)
 
-    assert (reply.held, reply.cancelled) == (2, set())
+    assert (reply.held, reply.cancelled) == (2, frozenset())
     assert 0 < reply.lease_expires_in_ms <= 20_000
     assert all((shard.task(each.id).lease_left_ms or 0) > LEASE_MS / 2 for each in claims)
     assert 0 < (shard.task(other.id).lease_left_ms or 0) <= 20_000

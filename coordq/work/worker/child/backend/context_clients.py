@@ -74,6 +74,7 @@ class ContextClients:
 
     def stop_waiting(self) -> None:
         """Gives later calls the usual timeout, so that an outage cannot hold up the exit."""
+        self.waits = None
         for client in (self._async, self._sync):
             if client is not None:
                 client.engine.redis_timeout_s = REDIS_TIMEOUT_S

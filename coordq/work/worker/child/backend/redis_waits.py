@@ -8,7 +8,8 @@ looks at these records every `CHECK_S`, and extends the timeouts of the runs who
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from coordq.base import clock
@@ -39,6 +40,12 @@ class RedisWaits:
         self.executor: Executor | None = None
         """The executor of the handlers, once it exists."""
         self.loop = asyncio.get_running_loop()
+        self.loop_needed_in_s: Callable[[], float] = lambda: math.inf
+        """Returns how soon the event loop may have to stop a run that must be alone."""
+
+    def is_on_loop(self) -> bool:
+        """Returns whether the caller runs in the thread of the event loop."""
+        return asyncio._get_running_loop() is self.loop  # noqa: SLF001 - it does not raise
 
     def extend_timeouts(self) -> None:
         """Gives the runs that wait for Redis enough time to reach the next check."""

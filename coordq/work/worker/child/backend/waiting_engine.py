@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -59,14 +58,16 @@ class WaitingEngine(Engine):
         finally:
             # An async handler may make a blocking call, such as `delay`. All runs have then waited
             # with it, and the event loop could not extend their timeouts meanwhile.
-            late_s = clock.monotonic() - call.late_at
-            is_on_loop = asyncio._get_running_loop() is self._waits.loop  # noqa: SLF001 - it does not raise
-            if late_s > 0 and is_on_loop and self._waits.executor:
-                self._waits.executor.extend_all_timeouts(late_s + LATE_S)
+            is_late = clock.monotonic() > call.late_at
+            if is_late and self._waits.is_on_loop() and self._waits.executor:
+                self._waits.executor.all_have_waited(since=call.late_at - LATE_S)
 
 
 class _DeadlineOnceStopped(Deadline):
-    """A deadline that applies once the caller's run is stopped, since nothing cancels a thread."""
+    """A deadline that applies once the caller's run is stopped, since nothing cancels a thread.
+
+    A call that blocks the event loop also ends when the loop has to stop a run that must be alone.
+    """
 
     __slots__ = ("_claims", "_usual", "_waits")
 
@@ -80,7 +81,11 @@ class _DeadlineOnceStopped(Deadline):
     def left_s(self) -> float:
         executor = self._waits.executor
         is_stopped = executor and self._claims and not any(map(executor.may_continue, self._claims))
-        return self._usual.left_s if is_stopped else math.inf
+        left_s = self._usual.left_s if is_stopped else math.inf
+        return min(left_s, self._waits.loop_needed_in_s()) if self._waits.is_on_loop() else left_s
+
+    def limit_attempt(self, longest_s: float) -> float:
+        return self.limit(longest_s)
 
     def postpone(self, seconds: float) -> None:
         self._usual.postpone(seconds)

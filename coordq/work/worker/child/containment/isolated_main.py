@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
@@ -164,7 +165,8 @@ async def _run(
         engine=lambda: clients.get(True).engine,
     )
     waits.executor = executor
-    _extend_timeouts(waits)
+    # Use a thread, since `delay` may block the event loop while the worker's timer runs on.
+    threading.Thread(target=_extend_timeouts, args=(waits,), daemon=True).start()
     # This process does not see the worker's heartbeats, so it asks Redis before each step.
     executor.may_have_lost = lambda _: True
     executor.on_exclusive_step = lambda change: pipe.send("exclusive-step", change)
@@ -189,8 +191,9 @@ async def _run(
 
 
 def _extend_timeouts(waits: RedisWaits) -> None:
-    waits.loop.call_later(CHECK_S, _extend_timeouts, waits)
-    waits.extend_timeouts()
+    while not waits.loop.is_closed():
+        waits.extend_timeouts()
+        time.sleep(CHECK_S)
 
 
 def _claim(job: dict[str, Any]) -> Claim:

@@ -285,10 +285,14 @@ class Executor:
                 run.waits_for_redis_until = now + seconds
                 self._extend_timeouts(run, new_s)
 
-    def extend_all_timeouts(self, seconds: float) -> None:
-        """Extends the timeouts of all runs and their steps."""
+    def all_have_waited(self, since: float) -> None:
+        """Keeps the time from `since` until now from counting towards the timeouts of any run."""
+        now = clock.monotonic()
         for run in self._running.values():
-            self._extend_timeouts(run, seconds)
+            new_s = now - max(since, run.waits_for_redis_until)
+            if new_s > 0:
+                run.waits_for_redis_until = now
+                self._extend_timeouts(run, new_s)
 
     def _extend_timeouts(self, run: Execution, seconds: float) -> None:
         self.extend_timeout(run.claim, seconds)
