@@ -161,7 +161,7 @@ def test_an_outage_longer_than_a_lease_repeats_no_run(
         path.touch()
 
     assert [handle.result(timeout=60) for handle in handles] == [None] * 5
-    wait_until(lambda: [group.lag for group in client.bus.groups()] == [0], what="the ack")
+    wait_until(lambda: not any(group.lag for group in client.bus.groups()), what="the ack")
     assert {name: len(started(path)) for name, path in gates.items()} == dict.fromkeys(gates, 1)
     assert [handle.describe().crashes for handle in handles] == [0] * 5
 
