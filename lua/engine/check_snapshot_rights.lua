@@ -8,13 +8,7 @@ Returns  {may_read, may_save, is_confined}
          may_save     1 if that is true of BGSAVE and CONFIG SET too
          is_confined  1 if the user may not read keys outside its namespace, as with `coordq acl`
 ]]
-local function is_allowed(...)
-  if not redis.acl_check_cmd then return true end
-  -- The check raises for a command that was renamed or removed.
-  local is_known, has_right = pcall(redis.acl_check_cmd, ...)
-  return is_known and has_right
-end
-
+--- @include lib/optional_commands
 local may_read = is_allowed('config', 'get', 'save')
 local may_save = is_allowed('bgsave') and is_allowed('config', 'set', 'save', '')
 local is_confined = not is_allowed('GET', 'another-key')

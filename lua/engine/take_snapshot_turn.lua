@@ -22,6 +22,7 @@ Returns  {action, run_id, is_first, is_lifted}
                         and its counters at the last turn. For `lifted`, see engine/note_lifted_stop
 ]]
 --- @include lib/clock
+--- @include lib/optional_commands
 local PAUSE_MIN_MS = 2000
 local RETRY_MS = 10000
 local COST_FACTOR = 30 -- The pause is this many times as long as a snapshot takes.
@@ -30,18 +31,16 @@ local COST_FACTOR = 30 -- The pause is this many times as long as a snapshot tak
 local CHANGES = { 'xadd', 'xack', 'rpush', 'unlink' }
 local key = KEYS[1] .. 'marks:snapshots'
 
-local function is_allowed(...)
-  if not redis.acl_check_cmd then return false end
-  local is_known, has_right = pcall(redis.acl_check_cmd, ...)
-  return is_known and has_right
-end
-
 local function read_sections(...)
   local has_info, text = pcall(redis.call, 'INFO', ...)
   return has_info and text or ''
 end
 
-if not is_allowed('INFO') or not is_allowed('PERSIST', key) then return { 'none', '', 0, 0 } end
+local function may_take_part()
+  return redis.acl_check_cmd and is_allowed('INFO') and is_allowed('PERSIST', key)
+end
+
+if not may_take_part() then return { 'none', '', 0, 0 } end
 local info = read_sections('server', 'persistence', 'replication')
 
 local function field(name)

@@ -41,14 +41,14 @@ BUGS: Final = {
     ),
     "silence-cancels": PlantedBug(
         "coordq/work/worker/child/main.py",
-        "if is_running and is_exclusive and",
-        "if is_running and",
+        "is_running and (claim.is_exclusive or",
+        "is_running and (True or",
         frozenset({"repeated"}),
     ),
     "silence-stops-nothing": PlantedBug(
         "coordq/work/worker/child/main.py",
-        "if is_running and is_exclusive and",
-        "if False and",
+        "is_running and (claim.is_exclusive or",
+        "False and (claim.is_exclusive or",
         frozenset({"not-alone"}),
     ),
     "no-grace-for-claims": PlantedBug(
