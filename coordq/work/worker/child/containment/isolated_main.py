@@ -166,7 +166,7 @@ async def _run(
     )
     waits.executor = executor
     # Use a thread, since `delay` may block the event loop while the worker's timer runs on.
-    threading.Thread(target=_extend_timeouts, args=(waits,), daemon=True).start()
+    BackgroundTasks.start_thread(_extend_timeouts, waits)
     # This process does not see the worker's heartbeats, so it asks Redis before each step.
     executor.may_have_lost = lambda _: True
     executor.on_exclusive_step = lambda change: pipe.send("exclusive-step", change)
