@@ -110,6 +110,7 @@ def check_rights(namespace: str, shard: int) -> Call[bool]:
         # also allows for users with read-only key permissions (%R~).
         allowed_writes = set(script_commands(WRITES)) - denied - {"xreadgroup"}
         role = "writer" if allowed_writes else "reader"
+        denied &= {*script_commands(READS), *script_commands(WRITES)}
         missing = " ".join(f"+{name}" for name in commands(role) if name in denied)
         if missing:
             raise RedisAccessDenied(

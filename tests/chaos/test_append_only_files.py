@@ -14,6 +14,7 @@ from chaos.history.lost_writes import FailoverLosses
 from chaos.replication_faults import STAGES
 from chaos.system.redis_servers import execute
 from chaos.system.replicated_redis import SentinelSetup
+from coordq.engine._sync.durability_setting import turn_off
 from coordq.work.tasks.events.model import read_entry
 from tests.waiting import wait_until
 
@@ -29,6 +30,7 @@ def test_only_what_the_replicas_did_not_get_is_lost(kind: str, tmp_path: Path) -
         closing(SentinelSetup(tmp_path)) as redis,
         coordq.connect(redis.url, namespace="chaos", redis_timeout=60) as client,
     ):
+        turn_off(client.engine)  # Otherwise no enqueue would return without the replicas.
         primary = redis.master()
         redis.archive_writes()
         kept_task = client.tasks.enqueue("kept")
