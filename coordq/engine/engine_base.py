@@ -12,7 +12,6 @@ from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Durability
-from coordq.engine.durability_sentinels import SentinelVote
 from coordq.engine.durability_wait import Confirmation
 from coordq.engine.reconnect import OutageRecord
 from coordq.engine.redis_errors import TooManyClients
@@ -52,7 +51,11 @@ class EngineBase:
         # After giving up on the replicas, check for data loss again. The engine then remembers a
         # mark that they lack, and notices if one of them is promoted.
         self.durability = Durability(address, self.encoder, self.loss_detector.checked.discard)
-        self._sentinel_vote = SentinelVote(address) if address.kind == "sentinel" else None
+        self._sentinel_vote = None
+        if address.kind == "sentinel":
+            from coordq.engine.durability_sentinels import SentinelVote
+
+            self._sentinel_vote = SentinelVote(address)
         self.last_outage = OutageRecord()
         self.uses_default_url = False
         """Whether the default client fell back to the embedded server, because no URL is set."""

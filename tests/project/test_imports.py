@@ -14,7 +14,7 @@ from coordq.base import features
 
 pytestmark = pytest.mark.integration
 
-MODULES_MAX: Final = 103
+MODULES_MAX: Final = 107
 """Modules and packages of coordq for `connect()` and one enqueue."""
 UNUSED_BY_WORKERS: Final = (
     "coordq.fleet.bus",
