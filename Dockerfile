@@ -1,6 +1,6 @@
 # A worker, or any other coordq command: docker run IMAGE stats
 # This file builds coordq's checkout. docs/production/deploying.md has one for your own project.
-FROM python:3.12-slim
+FROM python:3.14-slim
 
 ENV PYTHONUNBUFFERED=1 PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 

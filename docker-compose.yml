@@ -8,7 +8,9 @@
 # supervisors one leads; the other takes over when it is gone. Prometheus shows their metrics and
 # alerts at http://localhost:9090.
 #
-# Redis has no password unless you set REDIS_PASSWORD, to letters and digits, as it goes into a URL.
+# Redis generates its password, unless you set REDIS_PASSWORD to letters and digits. On the host:
+#
+#   export COORDQ_URL=redis://:$(docker compose exec -T redis cat /secrets/redis-password)@localhost
 #
 # The dashboard is at http://localhost:8075 and needs a token. Set COORDQ_TOKEN, or take
 # a random one from `docker compose logs dashboard`.
@@ -58,8 +60,21 @@ x-entrypoint: &with-pid-file [sh, -c, 'echo $$$$ >/tmp/coordq.pid; exec coordq "
 services:
   redis:
     image: redis:7-alpine
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        file=/secrets/redis-password
+        if [ -n "$$REDIS_PASSWORD" ]; then
+          printf %s "$$REDIS_PASSWORD" > "$$file"
+        elif [ ! -s "$$file" ]; then
+          od -An -N24 -tx1 /dev/urandom | tr -d ' \n' > "$$file"
+        fi
+        # Every user of the host can read a command line, so the password goes into a file.
+        echo "requirepass $$(cat "$$file")" > /secrets/redis.conf
+        exec docker-entrypoint.sh redis-server /secrets/redis.conf "$$@"
+      - sh
     command:
-      - redis-server
       # Every write is on disk before Redis answers, so a crash loses nothing.
       - --appendonly
       - "yes"
@@ -79,19 +94,15 @@ services:
       - "yes"
       - --tcp-keepalive
       - "60"
-      # Other containers may connect while there is no password.
-      - --protected-mode
-      - "no"
-      - --requirepass
-      - ${REDIS_PASSWORD:-}
     environment:
-      REDISCLI_AUTH: ${REDIS_PASSWORD:-} # for the health check
+      REDIS_PASSWORD: ${REDIS_PASSWORD:-}
     ports:
       - "127.0.0.1:6379:6379" # for `coordq` on the host; never publish it to a network
     volumes:
       - redis-data:/data
+      - secrets:/secrets
     healthcheck:
-      test: ["CMD-SHELL", "redis-cli ping | grep -q PONG"]
+      test: ["CMD-SHELL", "REDISCLI_AUTH=$$(cat /secrets/redis-password) redis-cli ping | grep -q PONG"]
       interval: 5s
       timeout: 3s
       retries: 5
@@ -105,7 +116,7 @@ services:
     entrypoint: *with-pid-file
     command: [worker, /app/workers]
     environment:
-      COORDQ_URL: redis://:${REDIS_PASSWORD:-}@redis:6379/0
+      COORDQ_URL: redis://redis:6379/0?password_file=/secrets/redis-password
       COORDQ_BLOB_URL: /blobs
       COORDQ_CONSENSUS:
       COORDQ_WORKER_PROCESSES: "2"
@@ -116,6 +127,7 @@ services:
     volumes:
       - ./workers:/app/workers:ro
       - blobs:/blobs
+      - secrets:/secrets:ro
     depends_on:
       redis:
         condition: service_healthy
@@ -140,13 +152,14 @@ services:
     entrypoint: *with-pid-file
     command: [supervisor]
     environment:
-      COORDQ_URL: redis://:${REDIS_PASSWORD:-}@redis:6379/0
+      COORDQ_URL: redis://redis:6379/0?password_file=/secrets/redis-password
       COORDQ_BLOB_URL: /blobs
       COORDQ_CONSENSUS:
       COORDQ_SUPERVISOR_HEALTH_PORT: "8071"
       COORDQ_SUPERVISOR_HEALTH_HOST: 0.0.0.0
     volumes:
       - blobs:/blobs
+      - secrets:/secrets:ro
     depends_on:
       redis:
         condition: service_healthy
@@ -180,7 +193,7 @@ services:
         echo "operator write,approve $$COORDQ_TOKEN" > "$$tokens"
         exec coordq dashboard --token-file "$$tokens"
     environment:
-      COORDQ_URL: redis://:${REDIS_PASSWORD:-}@redis:6379/0
+      COORDQ_URL: redis://redis:6379/0?password_file=/secrets/redis-password
       COORDQ_BLOB_URL: /blobs
       COORDQ_CONSENSUS:
       COORDQ_TOKEN:
@@ -189,6 +202,7 @@ services:
       - "127.0.0.1:8075:8075" # other machines need a proxy with TLS in front of it
     volumes:
       - blobs:/blobs
+      - secrets:/secrets:ro
     depends_on:
       redis:
         condition: service_healthy
@@ -258,6 +272,7 @@ services:
 volumes:
   redis-data:
   blobs: # arguments and results over 1 MiB
+  secrets: # the password of Redis
   prometheus-data:
   etcd-1:
   etcd-2:

@@ -106,7 +106,6 @@ if TYPE_CHECKING:
     from coordq.work.handlers.batch import Batch as Batch
     from coordq.work.handlers.context import Context as Context
     from coordq.work.handlers.context import SyncContext as SyncContext
-    from coordq.work.handlers.current import current_context as current_context
     from coordq.work.handlers.default_client import configure as configure
     from coordq.work.handlers.default_client import get_async_client as get_async_client
     from coordq.work.handlers.default_client import get_client as get_client
@@ -114,14 +113,21 @@ if TYPE_CHECKING:
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import AttemptError as AttemptError
     from coordq.work.handlers.middleware import Middleware as Middleware
-    from coordq.work.handlers.replay.steps.step_caller import StepCaller as StepCaller
-    from coordq.work.handlers.replay.waits.waits import Approval as Approval
-    from coordq.work.handlers.replay.waits.waits import Winner as Winner
     from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
     from coordq.work.handlers.task_function import TaskFunction as TaskFunction
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
+    from coordq.work.journal.model import StepRecord as StepRecord
+    from coordq.work.journal.output.model import OutputItem as OutputItem
+    from coordq.work.journal.resume.model import ResumePreview as ResumePreview
+    from coordq.work.journal.resume.model import ResumeRecord as ResumeRecord
+    from coordq.work.journal.rewind.model import RewindPreview as RewindPreview
+    from coordq.work.journal.summary import StepSummary as StepSummary
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
     from coordq.work.process.logs import task_log_fields as task_log_fields
+    from coordq.work.replay.current import current_context as current_context
+    from coordq.work.replay.steps.step_caller import StepCaller as StepCaller
+    from coordq.work.replay.waits.waits import Approval as Approval
+    from coordq.work.replay.waits.waits import Winner as Winner
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget as Budget
     from coordq.work.tasks.catalog.model import TaskDefinition as TaskDefinition
@@ -131,17 +137,11 @@ if TYPE_CHECKING:
     from coordq.work.tasks.control_exceptions import Snooze as Snooze
     from coordq.work.tasks.control_exceptions import Suspended as Suspended
     from coordq.work.tasks.enqueue_hooks import OutgoingTask as OutgoingTask
-    from coordq.work.tasks.journal.model import StepRecord as StepRecord
-    from coordq.work.tasks.journal.summary import StepSummary as StepSummary
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options.backoff import Backoff as Backoff
     from coordq.work.tasks.options.typed import TaskDefaultsDict as TaskDefaultsDict
     from coordq.work.tasks.options.typed import TaskOptionsDict as TaskOptionsDict
-    from coordq.work.tasks.output.model import OutputItem as OutputItem
-    from coordq.work.tasks.resume.model import ResumePreview as ResumePreview
-    from coordq.work.tasks.resume.model import ResumeRecord as ResumeRecord
-    from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
 
 __version__ = "0.5.0"
 
@@ -149,7 +149,7 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
-    "Approval": "coordq.work.handlers.replay.waits.waits",
+    "Approval": "coordq.work.replay.waits.waits",
     "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",
@@ -203,7 +203,7 @@ _MODULE_OF = {
     "Middleware": "coordq.work.handlers.middleware",
     "Node": "coordq.work.flows.node",
     "OutgoingTask": "coordq.work.tasks.enqueue_hooks",
-    "OutputItem": "coordq.work.tasks.output.model",
+    "OutputItem": "coordq.work.journal.output.model",
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",
     "PlanConflict": "coordq.coordination.plans.model",
@@ -233,12 +233,12 @@ _MODULE_OF = {
     "SharedSet": "coordq.coordination.plans.shared_values",
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
-    "StepCaller": "coordq.work.handlers.replay.steps.step_caller",
-    "ResumePreview": "coordq.work.tasks.resume.model",
-    "ResumeRecord": "coordq.work.tasks.resume.model",
-    "RewindPreview": "coordq.work.tasks.rewind.model",
-    "StepRecord": "coordq.work.tasks.journal.model",
-    "StepSummary": "coordq.work.tasks.journal.summary",
+    "StepCaller": "coordq.work.replay.steps.step_caller",
+    "ResumePreview": "coordq.work.journal.resume.model",
+    "ResumeRecord": "coordq.work.journal.resume.model",
+    "RewindPreview": "coordq.work.journal.rewind.model",
+    "StepRecord": "coordq.work.journal.model",
+    "StepSummary": "coordq.work.journal.summary",
     "SyncContext": "coordq.work.handlers.context",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
@@ -255,7 +255,7 @@ _MODULE_OF = {
     "Turn": "coordq.fleet.bus.sessions.model",
     "TypedHandle": "coordq.work.handlers.task_function",
     "Verdict": "coordq.coordination.verdicts.model",
-    "Winner": "coordq.work.handlers.replay.waits.waits",
+    "Winner": "coordq.work.replay.waits.waits",
     "advise_consensus": "coordq.coordination.advice.advice",
     "allow_blocking_waits": "coordq.base.handler_state",
     "configure": "coordq.work.handlers.default_client",
@@ -265,7 +265,7 @@ _MODULE_OF = {
     "connect_consensus_async": "coordq.coordination.consensus.api",
     "connect_gossip": "coordq.coordination.gossip._sync.api",
     "connect_gossip_async": "coordq.coordination.gossip.api",
-    "current_context": "coordq.work.handlers.current",
+    "current_context": "coordq.work.replay.current",
     "get_async_client": "coordq.work.handlers.default_client",
     "get_client": "coordq.work.handlers.default_client",
     "id_to_uuid": "coordq.base.ids",

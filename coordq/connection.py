@@ -36,9 +36,9 @@ def connect(
 
     Args:
         url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
-            redis+cluster://h1,h2 or fake://. If omitted, the URL and namespace come from the
-            current worker, `coordq.configure` or Django's `COORDQ` setting. The fallbacks are
-            COORDQ_URL, and then the project's embedded server.
+            redis+cluster://h1,h2 or fake://. `valkey` may stand for `redis`. If omitted, the URL
+            and namespace come from the current worker, `coordq.configure` or Django's `COORDQ`
+            setting. The fallbacks are COORDQ_URL, and then the project's embedded server.
         namespace: A name that separates applications on one Redis. By default `?ns=` in the URL,
             COORDQ_NAMESPACE or "main".
         redis_timeout: Seconds after which a Redis call, including its retries, raises

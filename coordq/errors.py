@@ -412,6 +412,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     InvalidSetting: {
         "no-blob-store": "This process has no store for large values. Set COORDQ_BLOB_URL.",
+        "no-redis-url": (
+            "A pod without COORDQ_URL would send a task to a private Redis that no worker uses."
+        ),
         "no-consensus-store": (
             "This needs etcd. Set COORDQ_CONSENSUS, or COORDQ_JUDGES_FILE for a list of judges."
         ),
@@ -532,8 +535,16 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "code, or use `coordq resume`."
         ),
         "files-missing": (
-            "A worker lacks files of a task's finished steps, or cannot restore its workspace at "
+            "A worker lacks the file changes of finished steps, or cannot restore its workspace at "
             "the same path, so the task is held. Use `ctx.workspace`, or `coordq resume`."
+        ),
+        "effect-repeated": (
+            "A replay was about to repeat an HTTP write, a mail or an SQL insert outside a step, "
+            "so the task is held. Move the call into a step, or use `coordq resume`."
+        ),
+        "state-lost": (
+            "A replay cannot restore what a finished tool has changed, so the task is held. Keep "
+            "plain data in the tool's objects, or use `coordq resume`."
         ),
         "log-full": "A log holds a million batches. Trim it.",
         "manual-transaction": (
@@ -553,12 +564,13 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A tenant's task tried to change or forget global memory entries. See the message."
         ),
         "unknown-tenant": (
-            "The caller's tenant is not known, as in a batch of several tenants or in a plain "
-            "thread. Name it with `tenant=` or `memory.using(tenant=...)`."
+            "The caller's tenant is not known, as in a batch of several tenants, a plain thread or "
+            "a shared subprocess. Name it with `tenant=` or `memory.using(tenant=...)`."
         ),
         "not-checked": (
             "`check_replay` could not complete the replay, so the journal may or may not match."
         ),
+        "in-outbox": "The task is in Django's outbox. A worker will enqueue it, so do not retry.",
         "not-committed": (
             "The task is enqueued when its transaction commits. Use its handle after that."
         ),
@@ -567,7 +579,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "name-in-use": "Another MCP client acts as this agent. Choose another name. Facts: name.",
         "not-your-turn": "It is another participant's turn. Wait for yours. Facts: id, next.",
-        "open-transaction": "A handler left a Django transaction open. It was rolled back.",
+        "open-transaction": (
+            "A handler left a Django transaction open, or has a step or checkpoint inside one."
+        ),
         "permission-denied": (
             "The caller's token does not allow this, or the server is read-only."
         ),

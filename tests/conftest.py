@@ -53,6 +53,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Else each process that imports numpy starts a thread for each processor, which spins for a while.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# Some machines set this to years, on which httpcore2 overflows. No test waits longer anyway.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
 
 PROCESSES_MAX = 8
 
@@ -60,7 +62,7 @@ PROCESSES_MAX = 8
 def pytest_configure(config: pytest.Config) -> None:
     """Keeps pytest from rewriting coordq's modules, as it does for any package with a plugin.
 
-    On Python 3.11.7, two threads that import such modules at the same time may raise SystemError.
+    The tests must run the code that users run, and rewriting it takes time in each process.
     """
     hook: Any = config.pluginmanager.rewrite_hook
     getattr(hook, "_must_rewrite", set()).discard("coordq")
@@ -166,6 +168,7 @@ def _plain_environment() -> None:
         del os.environ[name]
     os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # the embedded server would log a warning
     os.environ["COORDQ_MEMORY_EMBEDDER"] = "none"  # a test that wants a model asks for it
+    os.environ["COORDQ_ROUTING_EMBEDDER"] = "lexical"
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -7,13 +7,10 @@ its short form at its own level, and again in `./scripts/test-full`, which sets 
 from __future__ import annotations
 
 import os
-from typing import TypeVar
-
-T = TypeVar("T")
 
 FULL = bool(os.environ.get("FULL_SUITES"))
 
 
-def by_form(*, short: T, long: T) -> T:
+def by_form[T](*, short: T, long: T) -> T:
     """The value for the form that runs."""
     return long if FULL else short

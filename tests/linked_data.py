@@ -12,8 +12,8 @@ from coordq.base.ids import child_id, shard_of
 from coordq.errors import NotFound, StaleClaim, suppress_errors
 from coordq.fleet.bus.calls import listener_registry as registry
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.replay.context_protocols import SpawnRequest
+from coordq.work.replay.spawn_calls import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue

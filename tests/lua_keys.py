@@ -38,6 +38,9 @@ LUA_KEYS = {
         "Tasks whose journal and output were spared for an unfinished task: STREAM, expires."
     ),
     "spare-results:<seconds>": "Tasks whose result of None may expire early: STREAM, expires.",
+    "kept-results": "Pages of results that stay for a day: LIST, see tasks/lib/keep_results.",
+    "kept-results:bytes": "The size of the results in `kept-results`: STRING, expires.",
+    "kept-results:page": "The newest results that stay for a day: STRING, expires.",
     "short-of-memory": "Exists if Redis was recently above `FILL_LEVEL.HISTORY`: STRING, expires.",
     "spare-cursor:<kind>": "The position of the scan for stale `spare-*` entries: STRING, expires.",
     "blob-counts": "How many large values each task has in the blob store: HASH.",
@@ -57,6 +60,10 @@ LUA_KEYS = {
     "last-call:<digest>": (
         "The latest task of a unique key whose last enqueue wins, while it can still run: "
         "STRING, the task ID."
+    ),
+    "newest-call:<digest>": (
+        "The ID of the newest call of a unique key whose last enqueue wins, so that Redis can drop "
+        "an older call from Django's outbox: STRING, expires."
     ),
     "remote-request:<id>": (
         "A token bucket request from a waiting task on another shard: STRING, expires."
@@ -144,7 +151,8 @@ LUA_KEYS = {
     "blocked-claim:<task_id>": "The last claim of an item that was blocked: STRING, expires.",
     "output-readers:<task_id>": "The clients that wait for a quiet task to emit: SET, expires.",
     "known-id:<task_id>": (
-        "Remembers a caller-supplied task ID for a day longer than the task's record: STRING."
+        "Remembers a caller-supplied task ID for a day longer than the task's record, or an ID "
+        "that may be sent again from Django's outbox: STRING, expires."
     ),
     "gone": "Exists while any `gone:<second>` key exists: STRING, expires.",
     "gone:<second>": (
@@ -246,7 +254,7 @@ LUA_KEYS = {
     "outbox:<target>": "Changes that another shard has to apply: ZSET, see shards/lib/outbox.",
     "owned-counts:<name>": "How many dead letters each group, queue or tenant has: ZSET.",
     "owned-ids:<name>": "The owner of each dead letter: HASH.",
-    "owned:<name>": "Dead letters by owner and age: ZSET, see lib/owner_index.",
+    "owned:<name>": "Up to 10,000 dead letters by owner and age: ZSET, see lib/owner_index.",
     "pauses": "Paused limits: ZSET, score = expiry time, in milliseconds.",
     "permit-request:<task_id>": (
         "A task's open request for a permit: STRING, expires, see lua/limits/lib/shared_limits.lua."

@@ -17,13 +17,12 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from tests.waiting import wait_until
 
 HOST = "127.0.0.1"
 CHUNK = 65_536
-T = TypeVar("T")
 
 Loss = Literal["reply", "request"]
 
@@ -170,7 +169,7 @@ class LossyProxy:
         self._thread.join(60)
         self._loop.close()
 
-    def _do(self, work: Coroutine[Any, Any, T]) -> T:
+    def _do[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(60)
 
     async def _add(self, rule: _Rule) -> None:

@@ -233,7 +233,7 @@ class Server(Startable):
         """Whether this process, and not another, answers on `port` and has finished loading."""
         try:
             output = ask(port, self._info_command)
-        except (redis.ConnectionError, redis.TimeoutError):
+        except redis.ConnectionError, redis.TimeoutError:
             return False
         return f"process_id:{self.pid}\r\n".encode() in output and b"\nloading:1\r" not in output
 

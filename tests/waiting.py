@@ -9,15 +9,13 @@ import asyncio
 import time
 from collections.abc import Callable
 from inspect import isawaitable
-from typing import Any, NoReturn, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NoReturn
 
 PAUSE_S = 0.01
 PAUSE_MAX_S = 0.05
 
 
-def wait_until(condition: Callable[[], T], *, within: float = 60, what: str = "") -> T:
+def wait_until[T](condition: Callable[[], T], *, within: float = 60, what: str = "") -> T:
     """Poll `condition` until its value is true, and return that value.
 
     Fails the test after `within` seconds, naming `what` was waited for.

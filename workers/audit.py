@@ -2,7 +2,7 @@
 
 Run it with `coordq worker coordq.workers.audit --processes 4`, then
 
-    coordq enqueue audit_file path=/usr/lib/python3.11/ast.py --wait
+    coordq enqueue audit_file path=/usr/lib/python3.14/ast.py --wait
 
 `audit_file` measures one file, `audit_functions` analyzes its complex functions, `audit_summary`
 adds up the results of up to 500 files, and `audit_report` adds up any number of summaries. A
@@ -26,7 +26,6 @@ import io
 import os
 import re
 import stat
-import threading
 import tokenize
 import warnings
 from collections.abc import Iterable, Iterator
@@ -207,15 +206,9 @@ def measure(path: str, source: str) -> FileMetrics:
     )
 
 
-# Python 3.11 fails when two threads parse at the same time ("AST constructor recursion depth
-# mismatch"). The lock costs no speed, because the GIL prevents parallel parsing anyway.
-_parser_lock = threading.Lock()
-
-
 def _parse(path: str, source: str) -> ast.Module:
     try:
-        with _parser_lock:
-            return ast.parse(source, filename=_SOURCE)
+        return ast.parse(source, filename=_SOURCE)
     except SyntaxError as error:
         raise Reject(f"{path}:{error.lineno or 0} does not parse: {error.msg}") from error
     except (ValueError, RecursionError, MemoryError) as error:

@@ -270,7 +270,7 @@ def _seconds(text: str) -> float | None:
         pass
     try:
         retry_at = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     retry_at = retry_at if retry_at.tzinfo else retry_at.replace(tzinfo=UTC)
     return _bounded((retry_at - datetime.now(UTC)).total_seconds())

@@ -19,9 +19,9 @@ folder listed in COORDQ_SHELL_FOLDERS, or a subfolder, because a folder's files 
 or `git` runs.
 
 A command inherits only the environment variables PATH, HOME, USER, LOGNAME, TMPDIR, TZ, LANG,
-LC_ALL, LC_CTYPE, and the variables named in COORDQ_SHELL_ENV. This is not a sandbox: the command
-runs as the worker's user, so allowing `cat *` exposes every file that the worker can read,
-including its environment in /proc.
+LC_ALL, LC_CTYPE, COORDQ_TENANT, and the variables named in COORDQ_SHELL_ENV. This is not a sandbox:
+the command runs as the worker's user, so allowing `cat *` exposes every file that the worker can
+read, including its environment in /proc.
 
 For another list, or several tasks with different lists, write a file next to this one:
 
@@ -255,7 +255,7 @@ def _signal_group(leader: int, number: int) -> bool:
     """Send a signal to a process group. Returns False if it has no processes."""
     try:
         os.killpg(leader, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -18,10 +18,12 @@ jobs:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    env:
+      PYTHON: python${{ matrix.python }}
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -30,13 +32,13 @@ jobs:
         with:
           # The last one is the default. The lowest allowed dependencies are tested on the first.
           python-version: |
-            3.11
+            3.14
             ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: actions/setup-node@v5
         with:
-          node-version: "22"
+          node-version: "26"
       - name: Install micromamba, which installs Postgres
         uses: mamba-org/setup-micromamba@v2
         with:

@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Run the tests of the adapters and of the other frameworks
         run: >-
           ./scripts/test --level all -n auto
@@ -71,11 +71,11 @@ jobs:
         with:
           # The last one is the default. `extras` installs the wheel on each.
           python-version: |
-            3.11
-            3.13
+            3.15
+            3.14
       - uses: actions/setup-node@v5
         with:
-          node-version: "22"
+          node-version: "26"
       - name: Install micromamba, which installs Postgres and other servers
         uses: mamba-org/setup-micromamba@v2
         with:

@@ -77,7 +77,7 @@ def resolve_host(host: str) -> list[str]:
     """
     try:
         entries = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     ips = {str(socket_address[0]) for *_, socket_address in entries}
     return sorted(map(_bracketed, ips))

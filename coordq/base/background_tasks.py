@@ -19,9 +19,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 RESTART_S: Final = 0.1
 RESTART_MAX_S: Final = 10.0
 _log = logging.getLogger("coordq")
@@ -38,7 +37,7 @@ class BackgroundTasks:
         self._on_error = on_error
         self._running: set[asyncio.Task[Any]] = set()
 
-    def start(
+    def start[T](
         self, work: Coroutine[Any, Any, T], *, context: Context | None = None
     ) -> asyncio.Task[T]:
         """Runs a coroutine in a new asyncio task, which the caller does not need to await."""
@@ -55,7 +54,7 @@ class BackgroundTasks:
         return self.start(_restart_after_errors(loop))
 
     @staticmethod
-    def start_awaited(work: Awaitable[T]) -> asyncio.Future[T]:
+    def start_awaited[T](work: Awaitable[T]) -> asyncio.Future[T]:
         """Starts an asyncio task that the caller must keep and await. Its errors are not logged."""
         return asyncio.ensure_future(work)
 
@@ -109,7 +108,7 @@ class BackgroundTasks:
         await self.wait()
 
 
-def call_in_own_thread(
+def call_in_own_thread[T](
     function: Callable[..., T], /, *args: Any, **kwargs: Any
 ) -> asyncio.Future[T]:
     """Like `asyncio.to_thread`, but never waits in a pool that the application may have filled."""

@@ -7,9 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class SpecLike(Protocol):
@@ -50,7 +48,7 @@ class MessageLike(Protocol):
 class WorkspaceLike(Protocol):
     """The part of a task's `Workspace` that thread pools depend on."""
 
-    def track_job(self, job: Callable[[], T], /) -> Callable[[], T]: ...
+    def track_job[T](self, job: Callable[[], T], /) -> Callable[[], T]: ...
 
 
 class CurrentClaim(Protocol):

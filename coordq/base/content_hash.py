@@ -23,7 +23,7 @@ def digest(*values: object) -> str:
     """
     try:
         text = _encode(values)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         # Ignore the error here. Sending the value will fail later, with a clearer message.
         text = ""
     return blake2b(text.encode(), digest_size=12).hexdigest()
@@ -37,3 +37,5 @@ class NonceOwner(NamedTuple):
 
     owner: str
     """The ID of the sending task, or `MessageClaim.nonce_owner` if the sender is a listener."""
+    has_key: bool = False
+    """Whether the handler has identified the message with `key=`."""

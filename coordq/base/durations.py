@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 Duration = float | timedelta | str
@@ -11,27 +11,22 @@ Duration = float | timedelta | str
 DURATION_FORMS: Final = 'seconds, a timedelta or a string such as "5m"'
 """Describes the accepted forms of a duration in error messages."""
 
-_PART: Final = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)?", re.ASCII)
+_NUMBER: Final = r"\d+(?:\.\d+)?"
+_PART: Final = re.compile(rf"({_NUMBER})\s*(ms|s|m|h|d|w)", re.ASCII)
 _SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 _MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_TIMESTAMP_MIN: Final = 10**8
+"""The first Unix timestamp with nine digits, which is in 1973."""
 
 
 def parse_duration(text: str) -> float | None:
     """Parses a string such as "90", "250ms" or "1h30m" into seconds, or None if it is invalid."""
-    total = 0.0
-    position = 0
     text = text.strip()
-    while position < len(text):
-        match = _PART.match(text, position)
-        if match is None:
-            return None
-        number, unit = match.groups()
-        stands_alone = match[0] == text
-        if unit is None and not stands_alone:
-            return None
-        total += float(number) * _SECONDS[unit or "s"]
-        position = match.end()
-    return total if text else None
+    if re.fullmatch(_NUMBER, text, re.ASCII):
+        return float(text)
+    if not re.fullmatch(f"(?:{_PART.pattern})+", text, re.ASCII):
+        return None
+    return sum(float(number) * _SECONDS[unit] for number, unit in _PART.findall(text))
 
 
 def as_seconds(duration: Any) -> Any:
@@ -44,6 +39,26 @@ def as_seconds(duration: Any) -> Any:
     if isinstance(duration, str) and (seconds := parse_duration(duration)) is not None:
         return seconds
     return duration
+
+
+def parse_time(text: str) -> datetime:
+    """Parses a date with an optional time, in ISO 8601. Raises ValueError."""
+    # `fromisoformat` takes any character for the separator, so it would skip a digit of the hour.
+    return datetime.fromisoformat(re.sub(r"^(\d{8})(?=\d)", r"\1T", text.strip()))
+
+
+def is_compact_date(text: str) -> bool:
+    """Returns whether a text has the form of 20310301, which could also be a number of seconds."""
+    return re.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d", text.strip()) is not None
+
+
+def looks_like_date(number: float) -> bool:
+    """Returns whether a number is more likely a date or a time of day than a Unix timestamp.
+
+    Examples are 930, 20310301 and 203103010930. As timestamps, the first two are in 1970.
+    """
+    has_year_first = re.fullmatch(r"(19|20)\d{10}(\d\d)?", f"{number:.0f}") is not None
+    return 0 < number < _TIMESTAMP_MIN or has_year_first
 
 
 def format_duration(ms: float) -> str:

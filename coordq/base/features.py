@@ -20,7 +20,7 @@ from typing import Any, Final
 from coordq.base.process_local import ProcessLock
 
 # Held during lazy imports. `os.fork` waits for this lock, because the child would hang on a module
-# that another thread was importing.
+# that another thread was importing. It is also held while an event loop starts a process.
 #
 # An import may need the lock of `logging`, so a fork must acquire our lock first to avoid a
 # deadlock. It does, because our hook is registered later and these hooks run in reverse order.

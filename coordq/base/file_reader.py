@@ -1,4 +1,6 @@
-"""Reads and parses untrusted JSON, YAML and TOML files, in bounded time and memory.
+"""Reads and parses JSON, YAML and TOML files, within limits on their size and nesting.
+
+Every file that a user gives to coordq becomes text in `open_text`.
 
 No other module imports a parser of YAML or TOML. YAML is restricted to what JSON can express:
 aliases and tags are errors; dates, `on`, `yes` and `no` are strings. Numbers follow YAML 1.2,
@@ -10,11 +12,14 @@ The module also has the helpers for parsed values: `${NAME}`, unknown keys and d
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
 
@@ -23,30 +28,16 @@ from coordq.base.number_validation import is_number
 from coordq.base.wording import did_you_mean
 
 SIZE_MAX: Final = 16 * 1024 * 1024
-"""The maximum size in bytes of a file, or of each line if the file is read line by line."""
+"""The maximum number of characters in a file, or in each line if it is read line by line."""
 DEPTH_MAX: Final = 100
-VALUES_MAX: Final = 1_000_000
 DIGITS_MAX: Final = 200
-KEY_MAX: Final = 1024
-"""The maximum length of a mapping key, which is the same as YAML's limit.
+"""Longer numbers could overflow a float, or be too long for `repr`."""
 
-The limit bounds memory use. Callers build a path such as `a.b.c` for every nested value, and each
-path contains a copy of the key.
-"""
-TOML_SIZE_MAX: Final = 1024 * 1024
-"""The maximum length of a TOML file. The TOML parser is far more expensive than the others."""
-TOML_DOTS_MAX: Final = 20_000
-"""The maximum number of dots in a TOML file, not counting dots in strings.
-
-This bounds the parser's work, because each dot in a key such as `a.b.c` may create a table.
-"""
-
+_TOO_LARGE: Final = f"more than the {SIZE_MAX:,} characters allowed"
 _TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
-_TOO_MANY: Final = f"it has more than {VALUES_MAX:,} values"
 _TOO_LONG: Final = f"a number has more than {DIGITS_MAX} digits: put it in quotes"
 
-_TAG: Final = "tag:yaml.org,2002:"
-_DIRECTIVES_MAX: Final = 1000
+_STRING_TAG: Final = "tag:yaml.org,2002:str"
 _NULLS: Final = frozenset({"", "~", "null", "Null", "NULL"})
 _NUMBER: Final = re.compile(
     r"(?![-+]?0[0-9])(?:(?P<whole>[-+]?[0-9]++|0o[0-7]++|0x[0-9a-fA-F]++)"
@@ -56,38 +47,61 @@ VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _VARIABLE: Final = re.compile(r"\$(?:\$|\{([^}]*)\}?)")
 
 
-def read_bytes(source: Path | IO[bytes]) -> bytes:
-    """Returns the content of a file or stream. Raises OSError, and ValueError above SIZE_MAX."""
-    if isinstance(source, Path):
-        with source.open("rb") as file:
-            return read_bytes(file)
-    data = source.read(SIZE_MAX + 1)
-    if len(data) > SIZE_MAX:
-        raise ValueError(f"it has more than the {SIZE_MAX:,} bytes allowed")
-    return data
+@contextmanager
+def open_text(source: Path | IO[bytes]) -> Iterator[IO[str]]:
+    """Opens a file or stream as text, in UTF-8 unless a byte order mark names another encoding.
+
+    Line endings are not changed, and a stream stays open.
+
+    Raises:
+        OSError: If it cannot be read.
+        ValueError: If it has another encoding.
+    """
+    with ExitStack() as stack:
+        file: Any = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
+        if not isinstance(file, io.BufferedReader):
+            file = io.BufferedReader(file)
+            stack.callback(file.detach)
+        # `json.loads` decodes bytes with the same function, which works for any text.
+        text = io.TextIOWrapper(file, json.detect_encoding(file.peek(4)), newline="")
+        stack.callback(text.detach)
+        try:
+            yield text
+        except UnicodeDecodeError as error:
+            encoding = error.encoding.upper()
+            raise ValueError(f"it is not {encoding} text: save the file as UTF-8") from None
 
 
 def read_text(source: Path | IO[bytes]) -> str:
-    """Returns the text of a UTF-8 file or stream.
+    """Returns the text of a file or stream.
 
     Raises:
-        ValueError: If it cannot be read. The message says why.
+        ValueError: If it cannot be read. The message says why, and an OSError is its cause.
     """
     try:
-        return read_bytes(source).decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise ValueError(f"byte {error.start} is not UTF-8: save the file as UTF-8") from error
+        with open_text(source) as file:
+            text = file.read(SIZE_MAX + 1)
     except OSError as error:
-        raise ValueError(f"it cannot be read: {error.strerror}; give the path of a file") from error
+        raise _unreadable(error) from error
+    if len(text) > SIZE_MAX:
+        raise ValueError(f"it has {_TOO_LARGE}")
+    return text
 
 
-def read_lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Yields the lines of a file of any size. Raises ValueError for a line above SIZE_MAX."""
-    lines = iter(lambda: file.readline(SIZE_MAX + 1), b"")
-    for number, line in enumerate(lines, 1):
-        if len(line) > SIZE_MAX:
-            raise ValueError(f"line {number} has more than the {SIZE_MAX:,} bytes allowed")
-        yield line
+def read_lines(source: Path | IO[bytes]) -> Iterator[str]:
+    """Yields the lines of a file or stream of any size. Raises ValueError like `read_text`."""
+    try:
+        with open_text(source) as file:
+            for number, line in enumerate(iter(lambda: file.readline(SIZE_MAX + 1), ""), 1):
+                if len(line) > SIZE_MAX:
+                    raise ValueError(f"line {number} has {_TOO_LARGE}")
+                yield line
+    except OSError as error:
+        raise _unreadable(error) from error
+
+
+def _unreadable(error: OSError) -> ValueError:
+    return ValueError(f"it cannot be read: {error.strerror}; give the path of a file")
 
 
 class UnquotedScalar(str):
@@ -147,33 +161,15 @@ def parse(text: str, suffix: str) -> Any:
     return data
 
 
-def _check_limits(data: Any) -> None:
-    """Raises ValueError if parsed data is too deeply nested or too large."""
-    level = [data]
-    count = 0
-    too_large = 10**DIGITS_MAX
-    for _ in range(DEPTH_MAX + 1):
-        count += len(level)
-        if count > VALUES_MAX:
-            raise ValueError(_TOO_MANY)
-        below: list[Any] = []
-        for value in level:
-            if isinstance(value, dict):
-                below += _values_of(value)
-            elif isinstance(value, list):
-                below += value
-            elif isinstance(value, int) and abs(value) >= too_large:
-                raise ValueError(_TOO_LONG)
-        if not below:
-            return
-        level = below
-    raise ValueError(_TOO_DEEP)
-
-
-def _values_of(mapping: dict[str, Any]) -> Iterable[Any]:
-    if max(map(len, mapping), default=0) > KEY_MAX:
-        raise ValueError(f"a key has more than the {KEY_MAX:,} characters allowed")
-    return mapping.values()
+def _check_limits(value: Any, depth: int = 0) -> None:
+    """Raises ValueError if parsed data is too deeply nested, or has too long a number."""
+    if depth > DEPTH_MAX:
+        raise ValueError(_TOO_DEEP)
+    if isinstance(value, int) and abs(value) >= 10**DIGITS_MAX:
+        raise ValueError(_TOO_LONG)
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_limits(item, depth + 1)
 
 
 # -- Parsing JSON ----------------------------------------------------------------------------------
@@ -200,29 +196,10 @@ def _parse_json(text: str) -> Any:
 
 # -- Parsing TOML ----------------------------------------------------------------------------------
 
-# Matches a TOML string or comment. Closing quotes are optional, so that an unterminated string also
-# matches. Otherwise the search would rescan the same text, which could take quadratic time.
-_TOML_STRING_OR_COMMENT: Final = (
-    r'(?s)"{3}(?:[^"\\]+|\\.|"(?!""))*"{0,5}'
-    r"|'{3}(?:[^']+|'(?!''))*'{0,5}"
-    r'|"(?:[^"\\\n]+|\\.)*"?'
-    r"|'[^'\n]*'?"
-    r"|#[^\n]*"
-)
-
 
 def _parse_toml(text: str) -> Any:
     import tomllib
 
-    if len(text) > TOML_SIZE_MAX:
-        raise ValueError(f"it has more than the {TOML_SIZE_MAX:,} characters allowed for TOML")
-    # Reject long dotted keys, such as a.a.a..., before parsing. tomllib needs quadratic time and
-    # memory for such a key.
-    bare = re.sub(_TOML_STRING_OR_COMMENT, "", text)
-    if any(part.count(".") > DEPTH_MAX for part in re.split(r"[=,\n]", bare)):
-        raise ValueError(_TOO_DEEP)
-    if bare.count(".") > TOML_DOTS_MAX:
-        raise ValueError(f"its keys and numbers have more than {TOML_DOTS_MAX:,} dots")
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -243,11 +220,16 @@ _WORDS: Final[dict[str, float]] = {
 def _parse_yaml(text: str) -> Any:
     import yaml
 
-    # Reject a file with many %TAG directives early, because libyaml parses them in quadratic time.
-    if text.count("%TAG") > _DIRECTIVES_MAX:
-        raise ValueError("tags (%TAG) are not supported")
+    # `yaml.load` would read `no` and dates by the rules of YAML 1.1, and libyaml's composer crashes
+    # the process on deep nesting. So the values are built from the parser's events.
+    events = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+    data = None
     try:
-        return _YAMLReader(text).document()
+        starts = (event for event in events if isinstance(event, yaml.DocumentStartEvent))
+        for number, start in enumerate(starts):
+            if number:
+                _refuse(start, "a second document (---) is not supported")
+            data = _yaml_value(next(events), events, depth=0)
     except yaml.MarkedYAMLError as error:
         # Clamp the line number, because libyaml may report a line past the end of the file.
         last = text.count("\n")
@@ -255,73 +237,47 @@ def _parse_yaml(text: str) -> Any:
         raise ValueError(f"{line}this is not YAML: {error.problem or error.context}") from error
     except yaml.YAMLError as error:
         raise ValueError(f"this is not YAML: {' '.join(str(error).split())}") from error
+    return data
 
 
-class _YAMLReader:
-    """Builds values from PyYAML's parser events, so that an oversized file is rejected early."""
+def _yaml_value(event: Any, events: Iterator[Any], depth: int) -> Any:
+    """Returns the value that begins with `event`, and takes the rest of it from `events`."""
+    import yaml
 
-    def __init__(self, text: str) -> None:
-        import yaml
+    if depth > DEPTH_MAX:
+        _refuse(event, _TOO_DEEP)
+    if isinstance(event, yaml.AliasEvent):
+        _refuse(event, "aliases (*name) are not supported: write the value itself")
+    if event.tag not in {None, _STRING_TAG}:
+        _refuse(event, f"the tag {event.tag!r:.100} is not supported: write a plain value")
+    if isinstance(event, yaml.ScalarEvent):
+        return _yaml_scalar(event)
+    members = takewhile(lambda member: not isinstance(member, yaml.CollectionEndEvent), events)
+    if isinstance(event, yaml.SequenceStartEvent):
+        return [_yaml_value(member, events, depth + 1) for member in members]
+    mapping: dict[str, Any] = {}
+    for key in members:
+        parsed_key = _yaml_value(key, events, depth + 1)
+        if not isinstance(key, yaml.ScalarEvent):
+            _refuse(key, f"the key {parsed_key!r:.100} is not a string: put it in quotes")
+        if key.value in mapping:
+            _refuse(key, f"{key.value!r:.100} appears twice")
+        mapping[key.value] = _yaml_value(next(events), events, depth + 1)
+    return mapping
 
-        self._yaml = yaml
-        self._loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
-        self._values = 0
 
-    def document(self) -> Any:
-        """Returns the value of the file's single YAML document, or None if the file has none."""
-        self._loader.get_event()  # Skip the StreamStartEvent.
-        data = None
-        for number, start in enumerate(self._until(self._yaml.StreamEndEvent)):
-            if number:
-                _refuse(start, "a second document (---) is not supported")
-            [data] = (self._value(event, 0) for event in self._until(self._yaml.DocumentEndEvent))
-        return data
-
-    def _until(self, end: type) -> Iterator[Any]:
-        while not isinstance(event := self._loader.get_event(), end):
-            yield event
-
-    def _value(self, event: Any, depth: int) -> Any:
-        self._values += 1
-        if depth > DEPTH_MAX:
-            _refuse(event, _TOO_DEEP)
-        if self._values > VALUES_MAX:
-            _refuse(event, _TOO_MANY)
-        if isinstance(event, self._yaml.AliasEvent):
-            _refuse(event, "aliases (*name) are not supported: write the value itself")
-        if event.tag not in {None, _TAG + "str"}:
-            _refuse(event, f"the tag {event.tag!r:.100} is not supported: write a plain value")
-        if isinstance(event, self._yaml.ScalarEvent):
-            return self._scalar(event)
-        if isinstance(event, self._yaml.MappingStartEvent):
-            return self._mapping(depth + 1)
-        return [self._value(item, depth + 1) for item in self._until(self._yaml.SequenceEndEvent)]
-
-    def _mapping(self, depth: int) -> dict[str, Any]:
-        mapping: dict[str, Any] = {}
-        for event in self._until(self._yaml.MappingEndEvent):
-            key = self._value(event, depth)
-            self._values -= 1  # Keys do not count towards VALUES_MAX.
-            if not isinstance(event, self._yaml.ScalarEvent):
-                _refuse(event, f"the key {key!r:.100} is not a string: put it in quotes")
-            key = event.value
-            if key in mapping:
-                _refuse(event, f"{key!r:.100} appears twice")
-            mapping[key] = self._value(self._loader.get_event(), depth)
-        return mapping
-
-    def _scalar(self, event: Any) -> Any:
-        text = event.value
-        if event.style or event.tag:  # Quoted, block and `!!str` scalars are always strings.
-            return text
-        if len(text) > DIGITS_MAX and _NUMBER.fullmatch(text):
-            _refuse(event, _TOO_LONG)
-        value = scalar_value(text)
-        if value is None:
-            return None if text in _NULLS else text
-        scalar = UnquotedScalar(text)
-        scalar.value = value
-        return scalar
+def _yaml_scalar(event: Any) -> Any:
+    text = event.value
+    if event.style or event.tag:  # Quoted, block and `!!str` scalars are always strings.
+        return text
+    if len(text) > DIGITS_MAX and _NUMBER.fullmatch(text):
+        _refuse(event, _TOO_LONG)
+    value = scalar_value(text)
+    if value is None:
+        return None if text in _NULLS else text
+    scalar = UnquotedScalar(text)
+    scalar.value = value
+    return scalar
 
 
 def _refuse(event: Any, why: str) -> NoReturn:

@@ -19,6 +19,7 @@ from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
+from coordq.base import settings
 from coordq.errors import CoordqError
 
 if TYPE_CHECKING:
@@ -59,6 +60,8 @@ is_from_plain_thread: Final = ContextVar("coordq_is_from_plain_thread", default=
 _UNSET: Final = object()
 has_served_tenant: Final = threading.Event()
 """Set once this process has run a handler for any tenant."""
+UNKNOWN_TENANT: Final = "?"
+"""The value of COORDQ_TENANT in a subprocess that may be working for any tenant."""
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "blocking_call_hook", default=nullcontext
 )
@@ -103,6 +106,14 @@ def claims_of_caller() -> Sequence[CurrentClaim]:
     """Returns the current claims or, in a thread pool, the claims of the submitting handler."""
     owner = None if is_from_plain_thread.get() else current_owner.get(None)
     return current_claims.get() or (owner.claims if owner else ())
+
+
+def note_tenant() -> None:
+    """Records that this process runs a handler for a tenant."""
+    has_served_tenant.set()
+    # `os.system` and process pools pass on this variable, without telling coordq who started them.
+    if served_namespaces:
+        settings.export("TENANT", UNKNOWN_TENANT)
 
 
 def original_thread() -> threading.Thread:
@@ -209,11 +220,8 @@ def allow_blocking_waits() -> Iterator[None]:
 
     If the task's tenant has a concurrency limit, waiting for that tenant's work still raises.
     """
-    token = task_namespace.set("")
-    try:
+    with task_namespace.set(""):
         yield
-    finally:
-        task_namespace.reset(token)
 
 
 def refuse_wait_in_task(namespace: str, noun: str, subject: str) -> None:

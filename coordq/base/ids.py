@@ -24,7 +24,7 @@ import os
 import re
 from threading import Lock
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid8
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.process_local import ProcessLocal
@@ -150,8 +150,7 @@ def id_to_uuid(task_id: str) -> UUID:
         raise InvalidInput(f"{task_id!r:.80} is not an id: ids are 22 characters of 0-9 and a-v.")
     bits = int(task_id, 32) << 12 | _UUID_MARK
     # A UUID's layout is: 48 data bits, the version, 12 data bits, the variant, and 62 data bits.
-    first, middle, last = bits >> 74, bits >> 62 & 0xFFF, bits & (2**62 - 1)
-    return UUID(int=first << 80 | 8 << 76 | middle << 64 | 0b10 << 62 | last)
+    return uuid8(bits >> 74, bits >> 62 & 0xFFF, bits & (2**62 - 1))
 
 
 def uuid_to_id(uuid: UUID | str) -> str:

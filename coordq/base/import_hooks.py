@@ -9,12 +9,10 @@ from copy import copy
 from dataclasses import dataclass
 from functools import cache, wraps
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any, ParamSpec
-
-P = ParamSpec("P")
+from typing import Any
 
 
-def once(install: Callable[P, None]) -> Callable[P, None]:
+def once[**P](install: Callable[P, None]) -> Callable[P, None]:
     """Lets a function that applies patches run only once for the same arguments.
 
     With `functools.cache` alone, threads that call it at the same time would each run it.

@@ -1,7 +1,8 @@
 """Finds secrets in a task's arguments, and masks them in output and logs.
 
 A field at any depth is secret if its name suggests a secret (such as `password`), or is in the
-task's `secret_names`, which lists the `SecretStr` fields. Stored arguments are never masked.
+task's `secret_names`, which lists the `SecretStr` fields. So is the password of a URL in any
+string. Stored arguments are never masked.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from typing import Any, Final
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, unquote
 
 MASK: Final = "**********"
 ALL_NAMES: Final = "*"
@@ -28,12 +29,18 @@ _CONTAINERS: Final = (dict, list, tuple)
 
 # Matches names that suggest a secret. The last word matters: `api_token` is a secret, but
 # `token_count` is not.
-_SECRET_NAME: Final = re.compile(
-    r"pass(word|wd|phrase)"
-    r"|(token|secrets?|credentials?|authorization|cookies?"
-    r"|(api|access|secret|private|signing|encryption)[-_ ]?keys?)[-_]?\d*\Z",
-    re.IGNORECASE,
+_PASSWORD_WORD: Final = r"pass(?:word|wd|phrase)"  # noqa: S105 - it is a pattern
+_LAST_WORD: Final = (
+    r"(?:token|secrets?|credentials?|authorization|cookies?"
+    r"|(?:api|access|secret|private|signing|encryption)[-_ ]?keys?)[-_]?\d*"
 )
+_SECRET_NAME: Final = re.compile(rf"{_PASSWORD_WORD}|{_LAST_WORD}\Z", re.IGNORECASE)
+_ASSIGNMENT: Final = re.compile(
+    rf"""((?:{_PASSWORD_WORD}|{_LAST_WORD})=)[^\s"'&;]+""", re.IGNORECASE
+)
+"""Matches a secret in a query or a connection string, such as `host=db password=abcd`."""
+_URL_PASSWORD: Final = re.compile(r"""(://([^\s:/@]*):)(?!\d+[?#,"'])([^\s/"]+)@""")
+"""Matches `://user:password@`, but not a port that is followed by something like `?to=a@b`."""
 _NAME_PARTS: Final = (b"pass", b"token", b"secret", b"credential", b"author", b"cookie", b"key")
 """Substrings for a quick check: every name that `_SECRET_NAME` matches contains at least one."""
 _KEYWORD: Final = re.compile(r"""\b(\w+)(=|': )b?('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|\d+)""")
@@ -60,11 +67,14 @@ def may_have_secrets(json_text: bytes, secret_names: Collection[str] = ()) -> bo
     if secret_names:
         return True
     lowered = json_text.lower()
-    return any(part in lowered for part in _NAME_PARTS)
+    may_have_login = b"@" in lowered and b"://" in lowered
+    return may_have_login or any(part in lowered for part in _NAME_PARTS)
 
 
 def mask_fields(value: Any, secret_names: Collection[str] = ()) -> Any:
-    """Returns a copy of a JSON value, with the mask in place of each secret field's value."""
+    """Returns a copy of a JSON value, with the mask in place of each secret."""
+    if isinstance(value, str):
+        return _ASSIGNMENT.sub(rf"\1{MASK}", mask_urls(value)) if "=" in value else mask_urls(value)
     if isinstance(value, list | tuple):
         return [mask_fields(item, secret_names) for item in value]
     if not isinstance(value, Mapping):
@@ -78,6 +88,11 @@ def mask_fields(value: Any, secret_names: Collection[str] = ()) -> Any:
     return masked
 
 
+def mask_urls(text: str) -> str:
+    """Masks the passwords of the URLs in a text."""
+    return _URL_PASSWORD.sub(rf"\1{MASK}@", text) if "@" in text else text
+
+
 def mask_keywords(call: str) -> str:
     """Masks the secret arguments in the text of a call, such as `login(password='x')`."""
 
@@ -85,7 +100,7 @@ def mask_keywords(call: str) -> str:
         name, separator, _ = match.groups()
         return f"{name}{separator}{MASK}" if is_secret_name(name) else match[0]
 
-    return _KEYWORD.sub(masked, call)
+    return _KEYWORD.sub(masked, mask_urls(call))
 
 
 def find_secrets(value: Any, secret_names: Collection[str] = ()) -> Iterator[tuple[str, str]]:
@@ -101,18 +116,25 @@ def find_secrets(value: Any, secret_names: Collection[str] = ()) -> Iterator[tup
             continue
         seen.add((secret_field, id(item)))
         if isinstance(item, dict):
-            for name, inner in item.items():
-                field = name if is_secret(name) else secret_field
-                if field or isinstance(inner, _CONTAINERS):
-                    stack.append((field, inner))
+            fields = ((name if is_secret(name) else secret_field, item[name]) for name in item)
+            stack += [(field, one) for field, one in fields if field or _may_hold_secrets(one)]
         elif isinstance(item, list | tuple):
-            stack += [
-                (secret_field, inner)
-                for inner in item
-                if secret_field or isinstance(inner, _CONTAINERS)
-            ]
+            stack += [(secret_field, one) for one in item if secret_field or _may_hold_secrets(one)]
         elif secret_field and type(item) in {str, int}:
             yield secret_field, str(item)
+        elif isinstance(item, str):
+            yield from _url_passwords(item)
+
+
+def _url_passwords(text: str) -> Iterator[tuple[str, str]]:
+    for _, user, password in _URL_PASSWORD.findall(text):
+        # A login such as postgres:postgres hides nothing, and the word occurs everywhere.
+        if password != user:
+            yield from (("password", spelling) for spelling in {password, unquote(password)})
+
+
+def _may_hold_secrets(value: object) -> bool:
+    return isinstance(value, _CONTAINERS) or (isinstance(value, str) and "://" in value)
 
 
 def secret_texts(value: Any, secret_names: Collection[str] = ()) -> list[str]:

@@ -17,7 +17,7 @@ TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]
 KEY_MAX: Final = 200
 
 _RULE: Final = (
-    "use 1 to 100 of letters, digits, '_', '.', ':' and '-', not starting with '.', ':' or '-'"
+    "use 1 to 100 ASCII letters, digits, '_', '.', ':' and '-', not starting with '.', ':' or '-'"
 )
 _NAMESPACE_RULE: Final = "use 1 to 32 of a-z, 0-9 and '-', not starting with '-'"
 

@@ -9,12 +9,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from os import getpid
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """Lazily creates one value for each process.
 
     Values inherited from a parent process are kept but never used, since closing or

@@ -23,6 +23,7 @@ SETTINGS = {
     "RELEASE": "The version of your code in the history of tasks. Defaults to a hash of the code.",
     "MAX_DEPTH": "How deeply a worker lets child tasks be nested. Defaults to 100.",
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
+    "TENANT": "The tenant of code outside tasks. A worker sets it for a task's subprocesses.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",
     "WORKSPACE_DIR": "Where the workspaces of tasks are created. Defaults to the temporary folder.",
     "CONSENSUS": "The address of etcd. Without it, consensus uses the namespace's Redis.",
@@ -35,6 +36,7 @@ SETTINGS = {
     "OPERATOR_PUBLIC_KEY": "The key that must have signed the list of judges.",
     "MEMORY_STORE": "Where long-term memory is kept: a Postgres or SQLite URL, or `redis`.",
     "MEMORY_EMBEDDER": "How memory is searched: `semantic`, a model name, `lexical` or `none`.",
+    "ROUTING_EMBEDDER": "How texts are routed: `semantic` (default), a model name or `lexical`.",
     "SEMANTIC_MODEL": "A fastembed model or a folder. Defaults to `Xenova/all-MiniLM-L6-v2`.",
     "LUA_DIR": "A folder from which to load the Lua scripts, for coordq's own tests.",
 }
@@ -46,6 +48,8 @@ OTHER_SERVERS = ("BLOB_URL", "CONSENSUS", "GOSSIP", "MEMORY_STORE")
 """The settings that point to servers other than Redis. `coordq.testing` unsets them."""
 PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git")
 """The files that mark the root folder of a project."""
+_GIVEN_URL = "_COORDQ_GIVEN_URL"
+"""The variable that holds the user's own COORDQ_URL in a process to which coordq gives another."""
 pinned: dict[str, str | None] = {}
 """Settings that the application cannot change. A rehearsal pins its private Redis here."""
 
@@ -179,7 +183,7 @@ def _in_main_checkout(folder: Path) -> Path:
             return _main_checkout(common_dir) / folder.relative_to(top)
         # In a linked worktree, `.git` and `commondir` are both readable files. So this is not a
         # linked worktree.
-        except (OSError, ValueError):
+        except OSError, ValueError:
             break
     return folder
 
@@ -211,6 +215,7 @@ def environment(**changes: str) -> dict[str, str]:
     set, so that the child uses the same embedded server from any working directory.
     """
     values = dict(os.environ)
+    values.setdefault(_GIVEN_URL, get("URL") or "")
     with suppress(OSError):
         values["COORDQ_PROJECT"] = str(project_folder())
     values |= changes
@@ -231,8 +236,8 @@ def environment(**changes: str) -> dict[str, str]:
 def override_variables(values: Mapping[str, str]) -> dict[str, str]:
     """Returns environment variables that override these settings for a child process.
 
-    Each setting's previous value is also passed, as `COORDQ_REPLACED_<name>`, which
-    `get_replacement` reads.
+    Each setting's previous value is also passed, as `COORDQ_REPLACED_<name>`, so that Django's
+    settings do not undo the override.
     """
     variables = {PREFIX + name: value for name, value in values.items()}
     for name, value in values.items():
@@ -242,19 +247,24 @@ def override_variables(values: Mapping[str, str]) -> dict[str, str]:
     return variables
 
 
-def get_replacement(name: str, value: str | None) -> str | None:
-    """Applies a parent process's override of the setting `name` to `value`.
+def set_given_url(url: str) -> None:
+    """Records that the application has put this COORDQ_URL into the environment itself."""
+    os.environ[_GIVEN_URL] = url
 
-    For example, the parent changed the setting from "a" to "b" with `override_variables`. Then "a"
-    is returned as "b", and any other value is returned unchanged.
-    """
-    is_replaced = value is not None and value == get(f"REPLACED_{name}")
-    return get(name) if is_replaced else value
+
+def take_given_url() -> str:
+    """Returns COORDQ_URL as it was before coordq set it for this process, and forgets it."""
+    return os.environ.pop(_GIVEN_URL, get("URL") or "")
 
 
 def export(name: str, value: str) -> None:
     """Sets `COORDQ_<name>` for this process and the children that it starts."""
     os.environ[PREFIX + name] = value
+
+
+def unset(name: str) -> None:
+    """Removes `COORDQ_<name>` for this process and the children that it starts."""
+    os.environ.pop(PREFIX + name, None)
 
 
 @contextmanager
@@ -271,7 +281,7 @@ def overridden(values: Mapping[str, str | None]) -> Iterator[None]:
 def _set_all(values: Mapping[str, str | None]) -> None:
     for name, value in values.items():
         if value is None:
-            os.environ.pop(PREFIX + name, None)
+            unset(name)
         else:
             export(name, value)
 
@@ -294,6 +304,7 @@ def for_children(values: Mapping[str, str]) -> Iterator[None]:
             python_path.append(str(folder))
     if before.get("PYTHONPATH"):
         python_path.append(before["PYTHONPATH"])
+    os.environ.setdefault(_GIVEN_URL, get("URL") or "")
     _set_all(values)
     os.environ["PYTHONPATH"] = os.pathsep.join(python_path)
     try:

@@ -1,9 +1,9 @@
-"""Reads the signatures of users' functions, in the same way in every version of Python."""
+"""Reads the signatures of users' functions, also if their annotations cannot be evaluated."""
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -11,20 +11,13 @@ from typing import Any
 def read_signature(fn: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Like `inspect.signature`, but returns annotations as strings if they use an undefined name.
 
-    Since Python 3.14, annotations can use undefined names without quotes, such as forward
-    references or names imported only for type checkers. `inspect.signature` raises NameError for
-    such a function.
+    Annotations can use undefined names without quotes, such as forward references or names
+    imported only for type checkers. `inspect.signature` raises NameError for such a function.
     """
     try:
         return inspect.signature(fn, follow_wrapped=follow_wrapped)
     except NameError:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format
-
-            return inspect.signature(
-                fn, follow_wrapped=follow_wrapped, annotation_format=Format.STRING
-            )
-        raise
+        return inspect.signature(fn, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
 
 
 def return_hint(fn: Callable[..., Any]) -> Any:

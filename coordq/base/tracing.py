@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import parse_qsl, urlencode
 
 from coordq.base.handler_state import current_claims
@@ -17,7 +17,6 @@ from coordq.base.names import TRACEPARENT
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
 
-ClaimT = TypeVar("ClaimT", bound="CurrentClaim")
 NoteResult = Callable[[Any], None]
 _NO_SPAN: Final[AbstractContextManager[NoteResult]] = nullcontext(lambda _: None)
 _NO_CONTEXT: Final[Mapping[str, str]] = {}
@@ -38,7 +37,7 @@ class Tracer(Protocol):
     ) -> AbstractContextManager[NoteResult]: ...
     def routing(self) -> AbstractContextManager[NoteResult]: ...
     def step(self, call: Any) -> AbstractContextManager[object]: ...
-    async def process(
+    async def process[ClaimT: CurrentClaim](
         self, claim: ClaimT, agent: str, run: Callable[[ClaimT], Awaitable[Any]]
     ) -> Any: ...
     def flush(self) -> None: ...

@@ -1,17 +1,24 @@
-"""Helpers for parsing untrusted data, so that one corrupt record does not affect the others."""
+"""Reads stored records, so that a damaged one does not affect the others.
+
+A parser is written for valid data, and raises one of READ_ERRORS for anything else. That is caught
+once for each record: `read_each` skips the record, `none_if_damaged` treats it as missing, and
+`reading` raises UnrecognizedData.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
-from dataclasses import fields
-from functools import cache, partial
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import cache, partial, wraps
+from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 
 from coordq.base.wording import warn_once
 from coordq.errors import UnrecognizedData
 
-T = TypeVar("T")
 _Reader = Callable[[Any], Any]
 
 READ_ERRORS: Final = (
@@ -21,6 +28,7 @@ READ_ERRORS: Final = (
     AttributeError,
     ArithmeticError,
     RecursionError,
+    zlib.error,
     UnrecognizedData,
 )
 """The exceptions that parsing code raises when data is malformed."""
@@ -32,7 +40,7 @@ _COUNT_MAX: Final = 2**53 - 1
 _log = logging.getLogger("coordq")
 
 
-def read_each(noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) -> list[T]:
+def read_each[T](noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) -> list[T]:
     """Returns `read(*row)` for each row. Malformed rows are logged and skipped.
 
     Args:
@@ -45,6 +53,34 @@ def read_each(noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) 
         except READ_ERRORS as error:
             log_unreadable(noun, name, error)
     return records
+
+
+def none_if_damaged[**P, T](read: Callable[P, T]) -> Callable[P, T | None]:
+    """Makes the parser of one record return None if the record is malformed."""
+
+    @wraps(read)
+    def read_or_none(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        with suppress(*READ_ERRORS):
+            return read(*args, **kwargs)
+        return None
+
+    return read_or_none
+
+
+@contextmanager
+def reading(record: str, advice: str = "", **facts: Any) -> Iterator[None]:
+    """Raises UnrecognizedData if the block finds that its one record is malformed.
+
+    Args:
+        record: The subject of the message, such as "The output of task X".
+        advice: A sentence that says what to do.
+        facts: The facts of the error.
+    """
+    try:
+        yield
+    except READ_ERRORS as error:
+        message = f"{record} is damaged, or was not written by coordq ({error!r:.200}). {advice}"
+        raise UnrecognizedData(message.strip(), **facts) from error
 
 
 def log_unreadable(noun: str, name: object, error: object) -> None:
@@ -112,44 +148,50 @@ def check_shape(value: Any, shape: Any) -> Any:
 
 
 def read_fields(kind: type, stored: Any) -> dict[str, Any]:
-    """Returns the arguments for a dataclass: the fields of a JSON object that fit their types.
+    """Returns the arguments for a class: the fields of a JSON object that fit their types.
 
     See `read_as` for the types. Raises ValueError if `stored` is not an object.
     """
-    check_shape(stored, dict)
     readers = _field_readers(kind)
-    return _read_valid((name, readers[name], stored[name]) for name in readers if name in stored)
+    known = (name for name in check_shape(stored, dict) if name in readers)
+    return _read_valid((name, readers[name], stored[name]) for name in known)
 
 
-def read_as(kind: Any, value: Any) -> Any:
+def read_as[T](kind: type[T], value: Any) -> T:
     """Converts parsed JSON to a type. Raises one of READ_ERRORS if the value does not fit.
 
-    The type is `str`, `int` (not negative), a dataclass, or a list, dict or optional of these. An
-    invalid field of a dataclass gets its default, and a list or dict leaves out invalid items.
-    A list of numbers is valid only as a whole.
+    The type is a JSON type (an `int` is not negative), a string enum, a dataclass, or a list,
+    tuple, set, dict or optional of these. Unknown fields of a dataclass are ignored, and an invalid
+    field counts as missing, so it gets its default if it has one. A list or dict leaves out invalid
+    items. A tuple, a set and a list of numbers are valid only as a whole.
     """
-    return _reader(kind)(value)
+    hint: Any = kind  # mypy does not consider a class hashable.
+    return cast("T", _reader(hint)(value))
 
 
 @cache
-def _reader(kind: Any) -> _Reader:
+def _reader(kind: Any) -> _Reader:  # noqa: PLR0911 - one for each kind of type
     """Returns the function that reads a type.
 
     Each type is analyzed only once, because a leader reads thousands of records every few seconds.
     """
-    if kind is str:
-        return _read_string
+    origin = get_origin(kind)
+    if kind is Any:
+        return lambda value: value
     if kind is int:
         return _read_count
-    if isinstance(kind, type):
+    if is_dataclass(kind) and isinstance(kind, type):
         return lambda value: kind(**read_fields(kind, value))
-    if get_origin(kind) is dict:
-        _key_type, item_type = get_args(kind)
-        return partial(_read_dict, _reader(item_type))
-    if get_origin(kind) is list:
-        return partial(_read_list, _reader(get_args(kind)[0]))
-    required_type, _none = get_args(kind)
-    return _reader(required_type)
+    if origin is None:
+        return kind if issubclass(kind, Enum) else partial(check_shape, shape=kind)
+    read = _reader(get_args(kind)[1 if origin is dict else 0])
+    if origin is dict:
+        return lambda items: _read_valid((key, read, item) for key, item in items.items())
+    if origin in {tuple, set}:
+        return lambda items: origin(map(read, check_shape(items, list)))
+    if origin is list:
+        return partial(_read_list, read)
+    return lambda optional: None if optional is None else read(optional)
 
 
 @cache
@@ -158,20 +200,10 @@ def _field_readers(kind: Any) -> dict[str, _Reader]:
     return {field.name: _reader(hints[field.name]) for field in fields(kind)}
 
 
-def _read_string(value: Any) -> str:
-    if type(value) is not str:
-        raise ValueError(f"{value!r:.80} is not a string")
-    return value
-
-
 def _read_count(value: Any) -> int:
     if type(value) is not int or not 0 <= value <= _COUNT_MAX:
         raise ValueError(f"{value!r:.80} is not a count")
     return value
-
-
-def _read_dict(read_item: _Reader, items: Any) -> dict[str, Any]:
-    return _read_valid((key, read_item, item) for key, item in items.items())
 
 
 def _read_list(read_item: _Reader, items: Any) -> list[Any]:
@@ -182,7 +214,7 @@ def _read_list(read_item: _Reader, items: Any) -> list[Any]:
     return list(by_position.values())
 
 
-def _read_valid(entries: Iterable[tuple[T, _Reader, Any]]) -> dict[T, Any]:
+def _read_valid[T](entries: Iterable[tuple[T, _Reader, Any]]) -> dict[T, Any]:
     """Converts (key, reader, value) entries to a dict, leaving out the invalid ones."""
     valid = {}
     for key, read, value in entries:

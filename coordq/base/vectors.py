@@ -1,8 +1,6 @@
-"""Helpers for the optional numpy dependency, shared by routing and memory."""
+"""Checks for the optional numpy dependency, which routing and memory share."""
 
 from __future__ import annotations
-
-from typing import Any
 
 from coordq.errors import missing_extra
 
@@ -14,12 +12,3 @@ def require_numpy() -> None:
     except ImportError as missing:
         need = "Comparing texts by similarity needs the package numpy"
         raise missing_extra(need, "routing") from missing
-
-
-def dot_products(rows: Any, vectors: Any) -> Any:
-    """Returns dot products along the last axis. Unlike a matrix product, this starts no threads."""
-    import numpy as np
-
-    if hasattr(np, "vecdot"):  # vecdot is faster than einsum, but needs numpy 2.
-        return np.vecdot(rows, vectors)
-    return np.einsum("...i,...i->...", rows, vectors)

@@ -17,7 +17,7 @@ from coordq.engine.call import Call
 from coordq.errors import RedisAccessDenied
 
 ROLES: Final = ("reader", "writer", "admin")
-# The data commands of Redis 6.2. A role grants only the commands that appear in coordq's scripts.
+# The data commands that a script may use. A role grants only those that appear in a script.
 READS: Final = """time exists type ttl pttl get mget getrange strlen getbit bitcount hget hmget hlen
     hgetall hexists hkeys hvals hscan hstrlen hrandfield lindex llen lpos lrange scard sismember
     smembers smismember srandmember sscan sdiff sinter sunion zcard zcount zlexcount zmscore zrange
@@ -57,7 +57,7 @@ def script_commands(candidates: str, lua: str = "") -> tuple[str, ...]:
 
     Args:
         candidates: Names of commands, separated by whitespace.
-        lua: The code to search. Defaults to all scripts and libraries.
+        lua: The code to search. Defaults to all scripts and modules.
     """
     source = lua or scripts.read_all()
     strings = set(re.findall(r"'([A-Z]+)'", source))
@@ -99,9 +99,9 @@ def check_rights(namespace: str, shard: int) -> Call[bool]:
     The call's result says whether the server hides INFO from scripts; see `server_info.py`.
     """
 
-    def read(reply: list[bytes]) -> bool:
-        hides_info = b"info" in reply
-        denied = {name.decode() for name in reply} - {"info"}
+    def read(reply: list[str]) -> bool:
+        hides_info = "info" in reply
+        denied = set(reply) - {"info"}
         if not denied:
             # Usually no command is denied. Return early, because the check below has to read all
             # Lua files.
@@ -158,7 +158,7 @@ def _denied_commands(reply: str, operation: str) -> list[str]:
         return named
     # Redis 7.0 does not name the denied command, only its line number in the script.
     is_script = "/" in operation
-    line_numbers = re.findall(r"@user_script: ?(\d+)", reply)
+    line_numbers = re.findall(r"@user_script:(\d+)", reply)
     if not is_script or not line_numbers:
         return []
     lines = scripts.load(operation).source.split("\n")

@@ -62,6 +62,11 @@ def external_agents(root: str) -> str:
     return f"{root}external-agents"
 
 
+def agent_last_read(root: str, name: str) -> str:
+    """The expiring STRING with the messages that an MCP client acknowledges with its next call."""
+    return f"{root}agent-last-read:{name}"
+
+
 def agent_owner(root: str, name: str) -> str:
     """The STRING that says which client has reserved an agent name. See agents/reserve_name."""
     return f"{root}agent-owner:{name}"

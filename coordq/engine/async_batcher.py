@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
@@ -25,13 +25,11 @@ from coordq.errors import RedisUnreachable
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
 
-T = TypeVar("T")
-R = TypeVar("R")
-_Entry = tuple[T, asyncio.Future[R], float]
+type _Entry[T, R] = tuple[T, asyncio.Future[R], float]
 """An item, the future of its result, and when it was added."""
 
 
-class AsyncBatcher(Generic[T, R]):
+class AsyncBatcher[T, R]:
     """Collects the items that arrive while a call is in flight, and sends them in the next call.
 
     An idle client sends immediately, and a busy client sends up to 500 items per call. There is no
@@ -151,6 +149,6 @@ class AsyncBatcher(Generic[T, R]):
         await self._senders.wait()
 
 
-def _fail(future: asyncio.Future[R], error: BaseException) -> None:
+def _fail[R](future: asyncio.Future[R], error: BaseException) -> None:
     if not future.done():
         future.set_exception(error)

@@ -6,12 +6,11 @@ The sync modules that are generated from async modules use `sync_concurrency.py`
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.engine.loop_local import LoopLocal
 from coordq.errors import ClientClosed
 
-R = TypeVar("R")
 per_loop = LoopLocal
 sleep = asyncio.sleep
 time_limit = asyncio.timeout
@@ -21,7 +20,7 @@ lock_scope = asyncio.get_running_loop
 """Returns the scope in which a `Lock` is valid, which is the running event loop."""
 
 
-async def result_of(future: Future[R]) -> R:
+async def result_of[R](future: Future[R]) -> R:
     """Awaits another thread's future, and propagates cancellation to it.
 
     Raises ClientClosed if the future was cancelled but the caller was not.
@@ -41,7 +40,7 @@ class AsyncSingleFlight:
     def __init__(self) -> None:
         self._running: dict[tuple[object, Hashable], tuple[asyncio.Event, Future[Any]]] = {}
 
-    async def run(self, key: Hashable, request: Callable[[], Awaitable[R]]) -> R:
+    async def run[R](self, key: Hashable, request: Callable[[], Awaitable[R]]) -> R:
         """Runs `request`, or shares the result of an in-flight request with the same key."""
         flight = asyncio.get_running_loop(), key
         outcome: Future[R]

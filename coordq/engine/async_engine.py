@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread, cancel_and_wait
@@ -20,6 +20,7 @@ from coordq.engine.async_timeout import AnswerTimeout, helper_timeout
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability_wait import Confirmation
+from coordq.engine.engine_base import is_pod_without_url
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
 from coordq.engine.reconnect import raise_unreachable
@@ -41,7 +42,6 @@ from coordq.engine.server_discovery import (
 from coordq.engine.wire import Endpoint, Greeting, connection_options, pack
 from coordq.errors import FlowNotFound, TaskNotFound
 
-T = TypeVar("T")
 WINDOW = 4
 """The maximum number of calls that one `run_many` has in flight."""
 
@@ -56,7 +56,7 @@ class AsyncEngine(AsyncAbstractEngine):
         self.outages: dict[int, ConnectionLost] = {}
         """The shards whose last call has failed, and why."""
 
-    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    async def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call, first waiting until the pool has capacity for it."""
         try:
             return await self._in_turn(
@@ -66,7 +66,7 @@ class AsyncEngine(AsyncAbstractEngine):
             missing = error
         raise await self.explain_missing(call.shard, missing)
 
-    async def _in_turn(
+    async def _in_turn[T](
         self,
         shard: int,
         operation: str,
@@ -99,10 +99,10 @@ class AsyncEngine(AsyncAbstractEngine):
         finally:
             pooled.end_turn()
 
-    async def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
+    async def _run_pooled[T](self, call: Call[T], deadline: Deadline | None) -> T:
         return await self.shared(call.shard).run(call, deadline)
 
-    async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+    async def run_many[T](self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls on any shards, WINDOW at a time, and returns their results in order."""
         results: dict[int, T] = {}
         # All coroutines below share this iterator, so each call runs once.
@@ -376,7 +376,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
     def _time_limit(self, _: AsyncServerConnection, wait_s: float, block_s: float) -> AnswerTimeout:
         return AnswerTimeout(wait_s, self._deadline, block_s)
 
-    async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat_if_lost[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Runs `attempt`, and retries if the connection is lost.
 
         Until a retry succeeds, the error is kept in `engine.outages`, where queued calls can see
@@ -465,4 +465,6 @@ async def open_async_engine(
 ) -> AsyncEngine:
     """Opens a namespace from an event loop; arguments and errors as in `open_engine`."""
     address = parse(url, namespace=namespace, **objects)
-    return await AsyncEngine(address, redis_timeout_s=redis_timeout_s, name=name).start()
+    engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name=name)
+    engine.needs_worker = is_pod_without_url(url)
+    return await engine.start()

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from coordq.errors import ClientClosed
-
-R = TypeVar("R")
 
 
 class AsyncLoopRunner:
@@ -16,7 +13,7 @@ class AsyncLoopRunner:
     def __init__(self) -> None:
         self._is_closed = False
 
-    async def run(self, work: Callable[[], Awaitable[R]]) -> R:
+    async def run[R](self, work: Callable[[], Awaitable[R]]) -> R:
         """Returns the result of `work()`. Raises ClientClosed after `close`."""
         if self._is_closed:
             raise ClientClosed("The client is closed. Connect again.")

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import redis
 
+import coordq.engine.early_imports  # noqa: F401
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic, now_ms
 from coordq.engine import tls
@@ -217,8 +218,7 @@ class AsyncSocketConnection:
 def _make_connection(endpoint: Endpoint, options: dict[str, Any]) -> Any:
     """Returns a redis-py connection that is not yet open."""
     overrides = {
-        # Use the engine's timeouts instead of redis-py's, which rely on asyncio.wait_for. On Python
-        # 3.11, wait_for swallows a cancellation that arrives just after a request is sent.
+        # The engine has its own timeouts. redis-py's would start a timer for each read and write.
         "socket_timeout": None,
         # redis-py would fail to connect to a server that has disabled the CLIENT command.
         "client_name": None,

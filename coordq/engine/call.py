@@ -9,17 +9,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import zip_longest
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, get_origin, get_type_hints
 
 from coordq.engine import scripts
-
-T = TypeVar("T")
 
 Argument = str | bytes | int | float
 NamedArguments = Mapping[str, Argument | Iterable[Argument]]
 BLOCK_MIN_S: Final = 0.002
-"""The shortest timeout for a blocking command. Redis 6.2 treats 1 ms, like 0, as no limit."""
+"""The shortest timeout for a blocking command. Redis before 7.0.8 treats 1 ms as no limit."""
 BLOCK_S: Final = 2.0
 """The longest timeout for a blocking Redis command.
 
@@ -31,7 +30,6 @@ SMALL_PAGE: Final = 40
 """The batch size for calls that modify tasks, for example by cancelling them."""
 PAGE_BYTES: Final = 256 * 1024
 """The soft size limit of a batched call. No more items are added once it is reached."""
-R = TypeVar("R")
 
 
 def blocking(seconds: float) -> str:
@@ -40,7 +38,7 @@ def blocking(seconds: float) -> str:
 
 
 @dataclass(slots=True, unsafe_hash=True)  # Not frozen, as frozen instances are slow to create.
-class Call(Generic[T]):
+class Call[T]:
     """A script call. It is safe to repeat, because every script is idempotent."""
 
     script: str
@@ -49,7 +47,7 @@ class Call(Generic[T]):
     args: tuple[Argument, ...]
     """The script's ARGV. The engine adds KEYS[1], which is always the shard's key prefix."""
     read: Callable[[Any], T]
-    """Converts Redis's reply, bytes and lists of bytes, to the result."""
+    """Converts Redis's reply to the result. The reply's strings are text, unless `raw` is set."""
     paged: bool = False
     """Whether the script is paginated.
 
@@ -61,19 +59,78 @@ class Call(Generic[T]):
 
     By default, a call from a handler waits for memory to be freed.
     """
+    raw: bool = False
+    """Whether `read` gets the reply's strings as bytes, exactly as Redis has sent them.
+
+    Set it for binary data, for task records and payloads, and for cursors that are sent back.
+    """
     nonce: str = field(default="", init=False, compare=False)
     """The idempotency token shared by all retries of the call. See lua/lib/receipt.lua."""
     first_sent_at: float | None = field(default=None, init=False, compare=False)
     """The monotonic time at which the first unanswered attempt was sent. See `reconnect.py`."""
 
+    def parse(self, reply: Any) -> T:
+        """Converts a reply, as Redis has sent it, to the result."""
+        return self.read(reply if self.raw else as_text(reply))
 
-def named_call(script: str, shard: int, args: NamedArguments, read: Callable[[Any], T]) -> Call[T]:
-    """Returns a call built from named arguments, as listed in the Lua script's header comment."""
-    return Call(script, shard, scripts.load(script).order(args), read)
+    def with_reader[R](self, read: Callable[[Any], R]) -> Call[R]:
+        """Returns the same call with another reader, which usually wraps this one's."""
+        return Call(
+            self.script, self.shard, self.args, read, self.paged, self.is_optional, self.raw
+        )
 
 
-def paged(
-    script: str, shard: int, args: Iterable[Argument] | NamedArguments, read: Callable[[Any], T]
+def as_text(reply: Any) -> Any:
+    """Returns a reply, or a part of one, with all its strings decoded.
+
+    Text is stored as valid UTF-8, which is read back unchanged. The invalid bytes of a damaged
+    value become U+FFFD, so that they fail neither the whole reply nor a later `print`.
+    """
+    if type(reply) is bytes:
+        return reply.decode(errors="replace")
+    return [as_text(item) for item in reply] if type(reply) is list else reply
+
+
+def as_dict(flat: Sequence[Any]) -> dict[Any, Any]:
+    """Converts a reply in which names and values alternate, such as that of HGETALL."""
+    return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+def read_into[T](kind: Callable[..., T]) -> Callable[[Sequence[Any]], T]:
+    """Returns a reader for a reply that lists the fields of the class `kind`, in their order.
+
+    Lua has only integers, strings and lists, so each value is converted to the type of its field
+    if that is a bool, a number, a tuple or a frozenset.
+    """
+    return lambda reply: kind(*map(_convert, _field_types(kind), reply, strict=False))
+
+
+@cache
+def _field_types(kind: Any) -> list[Any]:
+    return [get_origin(hint) or hint for hint in get_type_hints(kind).values()]
+
+
+def _convert(wanted: Any, value: Any) -> Any:
+    return wanted(value) if wanted in {bool, int, float, tuple, frozenset} else value
+
+
+def named_call[T](
+    script: str, shard: int, args: NamedArguments, read: Callable[[Any], T], **options: bool
+) -> Call[T]:
+    """Returns a call built from named arguments, as listed in the Lua script's header comment.
+
+    `options` are the flags of `Call`, such as `raw`.
+    """
+    return Call(script, shard, scripts.load(script).order(args), read, **options)
+
+
+def paged[T](
+    script: str,
+    shard: int,
+    args: Iterable[Argument] | NamedArguments,
+    read: Callable[[Any], T],
+    *,
+    raw: bool = False,
 ) -> Call[T]:
     """Returns a call of a paginated script. `args` must not include the cursor."""
     if not isinstance(args, Mapping):
@@ -82,7 +139,7 @@ def paged(
         ordered = scripts.load(script).order({**args, "cursor": ""})
     else:  # The script takes variadic arguments, so the cursor is appended after them.
         ordered = (*scripts.load(script).order(args), "")
-    return Call(script, shard, ordered, read, paged=True)
+    return Call(script, shard, ordered, read, paged=True, raw=raw)
 
 
 def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
@@ -103,7 +160,7 @@ def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
         return joined
 
     args_before_cursor = call.args[:-1]
-    return Call(call.script, call.shard, (*args_before_cursor, cursor), join)
+    return Call(call.script, call.shard, (*args_before_cursor, cursor), join, raw=True)
 
 
 class MakeRoomResult(NamedTuple):
@@ -121,8 +178,7 @@ def make_room(shard: int, *, is_full: bool = False) -> Call[MakeRoomResult]:
     The engines run it with `is_full` when a script fails for lack of memory, before they raise
     RedisFull.
     """
-    args = (int(is_full),)
-    return Call("engine/make_room", shard, args, lambda reply: MakeRoomResult(*map(bool, reply)))
+    return Call("engine/make_room", shard, (int(is_full),), read_into(MakeRoomResult))
 
 
 def sum_of_pages(reply: list[Any]) -> int:
@@ -130,7 +186,7 @@ def sum_of_pages(reply: list[Any]) -> int:
     return int(sum(reply[1]))
 
 
-def chunks(
+def chunks[T](
     items: Iterable[T],
     most: int = PAGE,
     size_of: Callable[[T], int] | None = None,
@@ -154,7 +210,7 @@ def chunks(
         yield chunk
 
 
-class BatchCalls(ABC, Generic[T, R]):
+class BatchCalls[T, R](ABC):
     """Tells a batcher how to group one kind of item, and how to build the calls that send it."""
 
     @abstractmethod

@@ -120,6 +120,128 @@ class FILL_LEVEL:
     """The percentage of `maxmemory` up to which running tasks may write. See `lib/reserve`."""
 
 
+class KEPT_RESULTS:
+    """How long a task without a result TTL is kept. See `tasks/lib/keep_results`."""
+
+    PROMISED_MS: Final = 600_000
+    """The time for which a task without steps is kept in any case."""
+    MS: Final = 86_400_000
+    """The time for which its result is kept while the shard has room."""
+    BYTES_MAX: Final = 134_217_728
+    """The size of a shard's results at which further ones get only the promised time."""
+
+
+class BLOB:
+    """The references to large values, and their defaults. See `blobs/sweep`."""
+
+    MARK: Final = '{ "$blob":'
+    """The start of a reference. Other values are compact JSON, which has no space there."""
+    RETENTION_MS: Final = 691_200_000
+    """How long a value outlives its task: eight days, which is enough for a weekly backup."""
+
+
+class TASKS:
+    """The sizes and times of what is stored around tasks."""
+
+    FRESH_WAIT_MS: Final = 3000
+    """How long a handler's wait stays valid in Redis. A blocked handler renews it every second."""
+    RESTART_S: Final = 600
+    """How long a task waits for a worker with a particular code version to come back."""
+    LOG_LINES_MAX: Final = 1000
+    """The number of a task's newest log lines that Redis keeps, and a worker buffers."""
+    HELD_RETRY_MAX_MS: Final = 3_600_000
+    """The longest delay before a held task is retried automatically.
+
+    A due time further away than this is only a placeholder: the task is waiting for new code,
+    and no due time is displayed. See lua/tasks/lib/hold.lua.
+    """
+    OUTBOX_PAGE: Final = 50
+    """The number of outbox entries per page."""
+    EVENT_ENTRIES_MAX: Final = 8192
+    """The length at which the event stream is trimmed."""
+    TRACK_RECORD_RUNS: Final = 32
+    """The number of runs in a track record.
+
+    Older runs are dropped, so that old failures stop counting against an agent.
+    """
+    RQ_STARTED_S: Final = 90
+    """The lifetime of an entry in RQ's StartedJobRegistry."""
+
+
+class CRASHES:
+    """The counts of crashes at which a task or message is treated differently."""
+
+    MAX: Final = 3
+    """The default limit on worker crashes per task."""
+    SUSPECT: Final = 2
+    """The number of crashes after which a task or message is suspected of causing them."""
+    SHARED_MAX: Final = 10
+    """After this many shared crashes, a suspect goes last, and runs alone to its end."""
+
+
+class TENANT_WEIGHT:
+    """The range of a tenant's weight. See `tasks/lib/tenant_fairness`."""
+
+    MIN: Final = 0.001
+    """The smallest weight."""
+    MAX: Final = 1000
+    """The largest weight."""
+
+
+class FLOWS:
+    """The sizes and times of flows."""
+
+    BUILDING_MAX_MS: Final = 10_000
+    """How long a client waits for a partly stored flow to start before giving up."""
+    COUNTED_MAX: Final = 250
+    """The maximum number of a flow's tasks that one call counts.
+
+    Larger flows are counted in pages, with `count_unfinished_page`.
+    """
+    FALLBACKS_MAX: Final = 100
+    """The maximum length of a chain of fallbacks to follow from one task."""
+    CONDITION_DEPTH_MAX: Final = 32
+    """The maximum nesting depth of a condition tree."""
+
+
+class BUS:
+    """The times and reply formats of the bus."""
+
+    HAS_ALL: Final = 0
+    """In a reply of `bus/acquire_exclusive_consumer`: the consumer has all of a channel."""
+    HAS_UNREAD: Final = 1
+    """In that reply: the channel has unread messages."""
+    COMES_LATER: Final = 2
+    """In that reply: messages await redelivery, or are held by another consumer."""
+    COMPACT_WIDTH: Final = 2
+    """The number of values for each message without details; see `bus/lib/receiver`."""
+    DEFERRED_MS: Final = 10_000
+    """How long a message that was handed back to Redis stays reserved for one listener.
+
+    After that, any consumer may receive it, in case that listener no longer exists.
+    """
+    CONSUMER_SILENT_MS: Final = 60_000
+    """How long a consumer may be inactive before it counts as dead."""
+
+
+class PLANS:
+    """The sizes and positions of stored plans."""
+
+    CONFLICTS_KEPT: Final = 1000
+    """The number of conflicts that a plan keeps."""
+    START: Final = "0-0"
+    """The position before the first entry of a plan's stream of edits."""
+
+
+class MEMORY:
+    """The sizes of the shared memory in Redis."""
+
+    TEXT_BYTES: Final = 600
+    """Redis's overhead in bytes for the key that holds an entry's content."""
+    REVIEW_MAX: Final = 1000
+    """The maximum number of entries in the ZSET `memory_keys.memory_review`."""
+
+
 class REPEAT:
     """Limits for calls that a client retries after a lost reply."""
 
@@ -362,7 +484,10 @@ class OPTION:
     CALLBACK: Final = "E"
     """Marks a flow's success (`s`) or failure (`f`) callback, or a callback's child (`x`)."""
     CONTENT_DIGEST: Final = "I"
-    """The digest of the task's name and arguments, if the caller chose the task ID."""
+    """The digest of the task's name and arguments, if the caller chose the task ID.
+
+    In a request, it may be provisional; see `tasks/lib/provisional_digest`.
+    """
     PLAN: Final = "P"
     """The plan that started the task."""
     PLAN_TASKS: Final = "J"
@@ -587,6 +712,15 @@ class END_NOTICE:
     """The percent-encoded start of the header by which a task requests its `on_end` hooks."""
 
 
+class PLAN_TASK:
+    """The names of the built-in tasks of plans."""
+
+    DRIVER: Final = "coordq.plan"
+    """The task that runs a plan."""
+    ITEM: Final = "plan-item"
+    """The task of an item that an outside agent claims."""
+
+
 class DUE:
     """The kinds of timer in ZSET `due`.
 
@@ -620,8 +754,8 @@ class DUE:
     """
     STEP_TURN: Final = "t"
     """The timer that resumes a task whose step was waiting for a permit and can now get one."""
-    PLAN_CHANGE: Final = "n"
-    """The timer that wakes the task that runs a plan, because the plan has changed."""
+    END_SNOOZE: Final = "n"
+    """The timer that ends a snooze early, as for the task that runs a plan that has changed."""
     REMOTE_WAIT: Final = "o"
     """The timer for a task that waits for tasks on other shards. It asks whether they have ended.
 
@@ -630,7 +764,7 @@ class DUE:
     CYCLE_SEARCH: Final = "v"
     """The timer that continues a long search for tasks that wait for each other in a cycle.
 
-    The prefix is followed by two task IDs; see `flows/lib/cycle`.
+    The prefix is followed by two task IDs; see `tasks/lib/cycle`.
     """
     LIMIT_ROOM: Final = "l"
     """The timer that wakes the tasks that wait for a limiter, whose name follows the prefix."""

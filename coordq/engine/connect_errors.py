@@ -136,7 +136,7 @@ def _why_tls_was_closed(endpoint: Endpoint, error: Exception) -> Exception:
         with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # noqa: SLF001
             connection.recv(512)
     # The server kept the connection open, or is down. Neither explains the original error.
-    except (TimeoutError, ConnectionRefusedError):
+    except TimeoutError, ConnectionRefusedError:
         return error
     except CONNECTION_ERRORS as alert:
         if "ALERT" in str(alert):

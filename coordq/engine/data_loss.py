@@ -144,13 +144,13 @@ class ClockWatch:
             adopt_redis_time(least_offset_ms)
             self.on_new_time(least_offset_ms)
 
-    def record_step(self, shard: int, from_ms: int, step_ms: int, status: bytes) -> None:
+    def record_step(self, shard: int, from_ms: int, step_ms: int, status: str) -> None:
         """Records a clock jump that Redis reported.
 
         The jump is logged only by the process that detected it.
         """
         self.steps[shard] = ClockStep(from_ms, step_ms)
-        if status == b"new":
+        if status == "new":
             _log.warning(
                 "the clock of Redis has stepped %s by about %d s on shard %d, from %s. Leases are "
                 "moved with it. Check the time synchronization of Redis's machines.",
@@ -274,8 +274,7 @@ class LossDetector:
     def _record_reports(self, shard: int, reports: list[Any]) -> None:
         losses = []
         restarts = []
-        for since_ms, until_ms, code, logger, is_new in reports:
-            kind = code.decode()
+        for since_ms, until_ms, kind, logger, is_new in reports:
             certain = kind in {LOSS.CERTAIN, LOSS.EVICTED}
             eviction = kind in {LOSS.MAY_EVICT, LOSS.EVICTED}
             loss = DataLoss(shard, since_ms, until_ms, certain, eviction)
@@ -286,7 +285,7 @@ class LossDetector:
             # Avoid having every process log the same loss. A worker or supervisor logs it only if
             # the script chose that process (`logger`). A client logs it if the client was the first
             # to detect it, because there may be no worker to do so.
-            is_ours = logger.decode() == self.process_name if self.process_name else is_new
+            is_ours = logger == self.process_name if self.process_name else is_new
             # Identify each loss, so that it is logged only once. Use its start time, because its
             # end time may still change. Every loss of all data has the start time 0, so use the end
             # time for those.

@@ -55,8 +55,5 @@ call_limit_s: Final[ContextVar[float | None]] = ContextVar("coordq_call_limit", 
 @contextmanager
 def limit_calls(seconds: float) -> Iterator[None]:
     """Overrides the client's `redis_timeout` with `seconds` for each call in the block."""
-    token = call_limit_s.set(seconds)
-    try:
+    with call_limit_s.set(seconds):
         yield
-    finally:
-        call_limit_s.reset(token)

@@ -75,11 +75,8 @@ def current() -> DryRun | None:
 @contextmanager
 def in_context(run: DryRun) -> Iterator[None]:
     """Applies a dry run to the block, and to asyncio tasks and threads that copy its context."""
-    token = _in_context.set(run)
-    try:
+    with _in_context.set(run):
         yield
-    finally:
-        _in_context.reset(token)
 
 
 @contextmanager

@@ -28,6 +28,8 @@ from coordq.errors import NotReplicated, RedisUnreachable, UnsafeServer
 
 ALONE_VALID_S: Final = 2.0
 """How long a process caches the fact that its calls need not wait."""
+NEW_PRIMARY_S: Final = 30.0
+"""How long every call checks whether the replicas have found a new primary."""
 PREPARE_WAIT: Final = "durability/prepare_wait"
 NEVER_WAIT: Final = frozenset(
     {
@@ -81,11 +83,8 @@ def skip_replica_wait() -> Iterator[None]:
 
     This is for monitoring, which is needed most when the replicas are gone.
     """
-    token = _may_wait.set(False)
-    try:
+    with _may_wait.set(False):
         yield
-    finally:
-        _may_wait.reset(token)
 
 
 def may_wait(operation: str = "") -> bool:
@@ -199,7 +198,9 @@ class _ShardReplicas:
     are_awaited: bool = False
     """Whether calls wait for them in the mode `auto`."""
     replication_id: bytes = b""
-    """The primary on which calls last waited."""
+    """The last primary that calls have seen, of a shard that has had replicas."""
+    expected_until: float = -math.inf
+    """Until when replicas may connect at any moment, because the primary is new."""
     is_cut_off: bool = False
     """Whether the primary seems to be cut off, so that calls in the mode `auto` may fail."""
     alone_until: float = -math.inf
@@ -259,7 +260,7 @@ class Durability:
         distances = self.shards[shard].distances
         flags = int(self.is_strict), int(is_repeat), int(self.can_wait)
         ratings = b" ".join(distances.near), b" ".join(distances.far)
-        return Call(PREPARE_WAIT, shard, (*flags, *ratings), WaitPlan.read)
+        return Call(PREPARE_WAIT, shard, (*flags, *ratings), WaitPlan.read, raw=True)
 
     def note_plan(self, shard: int, plan: WaitPlan, *, asked_at: float) -> None:
         """Remembers whether the shard's next calls must wait."""
@@ -268,6 +269,8 @@ class Durability:
         replicas.distances.note_unrated(list(plan.unrated))
         if plan.status == "lost" and plan.replication_id != replicas.replication_id:
             replicas.are_awaited = False  # A new primary has no replicas yet, so none is given up.
+            replicas.replication_id = plan.replication_id
+            replicas.expected_until = asked_at + NEW_PRIMARY_S
         match plan.status:
             case "wait" | "cut-off":
                 replicas.are_awaited = True
@@ -285,7 +288,8 @@ class Durability:
     def stop_waiting(self, shard: int, *, asked_at: float) -> None:
         """Lets the shard's calls return without a replica, until it is time to check again."""
         replicas = self.shards[shard]
-        replicas.alone_until = asked_at + ALONE_VALID_S
+        if asked_at >= replicas.expected_until:
+            replicas.alone_until = asked_at + ALONE_VALID_S
         was_waiting = replicas.are_awaited
         replicas.are_awaited = replicas.is_cut_off = False
         if was_waiting and self.mode is Mode.AUTO:

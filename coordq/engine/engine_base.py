@@ -6,7 +6,7 @@ import logging
 import math
 from typing import Final
 
-from coordq.base import inline
+from coordq.base import inline, settings
 from coordq.base.clock import monotonic
 from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
@@ -18,11 +18,16 @@ from coordq.engine.redis_errors import TooManyClients
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.server_info import InfoCopies
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidInput, InvalidOption
 
 LOG_REFUSAL_EVERY_S: Final = 60.0
 
 _log = logging.getLogger("coordq")
+
+
+def is_pod_without_url(url: str | None) -> bool:
+    """Returns whether a Kubernetes pod falls back to the embedded server, given this `url`."""
+    return url is None and not settings.get("URL") and settings.is_in_kubernetes()
 
 
 class EngineBase:
@@ -34,6 +39,13 @@ class EngineBase:
                 f"redis_timeout is {redis_timeout_s!r}. Give a duration that is not negative, "
                 "or None for no limit.",
                 option="redis_timeout",
+            )
+        if address.has_hidden_password:
+            raise InvalidInput(
+                f"The password in {address.shown} is hidden. A worker gives it to the commands of "
+                "its tasks only if you start the worker with the password in COORDQ_URL.",
+                code="invalid-url",
+                url=address.shown,
             )
         self.address = address
         self.namespace = address.namespace
@@ -59,6 +71,8 @@ class EngineBase:
         self.last_outage = OutageRecord()
         self.uses_default_url = False
         """Whether the default client fell back to the embedded server, because no URL is set."""
+        self.needs_worker = False
+        """Whether a pod fell back to the embedded server, where no worker has been seen yet."""
         self._name = name
         self._shards = 1
         self._closed = False

@@ -75,8 +75,7 @@ class AsyncFakeServerConnection:
         fake_server = get_server(name)
         import fakeredis
 
-        # Disable the socket timeout. redis-py implements it with asyncio.wait_for, which can
-        # swallow a cancellation on Python 3.11.
+        # The engine has its own timeouts.
         self._client = fakeredis.FakeAsyncRedis(server=fake_server, protocol=2, socket_timeout=None)
         # Remove redis-py's reply conversions, because the engine expects raw replies.
         self._client.response_callbacks.clear()

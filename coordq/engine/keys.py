@@ -18,6 +18,11 @@ def task(root: str, task_id: str) -> str:
     return f"{root}t:{task_id}"
 
 
+def known_id(root: str, task_id: str) -> str:
+    """The STRING by which Redis recognizes a task's ID. See lua/tasks/lib/given_id.lua."""
+    return f"{root}known-id:{task_id}"
+
+
 def payload(root: str, task_id: str) -> str:
     """The STRING that holds a task's arguments as JSON, if they are larger than 2 KiB."""
     return f"{root}p:{task_id}"
@@ -275,7 +280,7 @@ def output_wakeups(root: str, reader: str) -> str:
 def spawned(root: str, task_id: str) -> str:
     """The HASH that holds the key and ID of each child that a task has spawned.
 
-    See lua/tasks/lib/spawn.lua.
+    See lua/journal/lib/spawn.lua.
     """
     return f"{root}spawned:{task_id}"
 
@@ -509,6 +514,11 @@ def limits(root: str) -> str:
 def ordered_limits(root: str) -> str:
     """The SET of the names of limits that run their tasks in order."""
     return f"{root}ordered-limits"
+
+
+def lifted_limits(root: str) -> str:
+    """The SET of deleted limits, whose tasks run without them. A test runner adds "*" for all."""
+    return f"{root}lifted-limits"
 
 
 def limits_to_order(root: str) -> str:

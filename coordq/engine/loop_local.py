@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from coordq.base.clock import keep_timers_running
 from coordq.errors import ClientClosed
@@ -19,10 +19,7 @@ class AsyncClosableProtocol(Protocol):
         """Releases the object's resources."""
 
 
-T = TypeVar("T", bound=AsyncClosableProtocol)
-
-
-class LoopLocal(Generic[T]):
+class LoopLocal[T: AsyncClosableProtocol]:
     """Lazily creates one value for each event loop, and closes it when that loop shuts down.
 
     Connections, futures and locks of asyncio work only on the loop that first used them.
@@ -33,7 +30,7 @@ class LoopLocal(Generic[T]):
         self._values: dict[asyncio.AbstractEventLoop, T] = {}
         self._pids: dict[asyncio.AbstractEventLoop, int] = {}
         """The ID of the process that created each loop's value."""
-        self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
+        self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
 
     def get(self) -> T:
         """Returns the running loop's value. Raises ClientClosed if the value predates a fork."""
@@ -80,7 +77,7 @@ class LoopLocal(Generic[T]):
             await closer.aclose()
 
 
-async def _close_at_end(value: AsyncClosableProtocol) -> AsyncGenerator[None, None]:
+async def _close_at_end(value: AsyncClosableProtocol) -> AsyncGenerator[None]:
     try:
         yield
     finally:

@@ -12,12 +12,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Concatenate, Protocol, Self
 
 from coordq.base import clock, handler_state
 from coordq.engine import acl, schema, scripts, server_info
 from coordq.engine.async_concurrency import sleep
-from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
+from coordq.engine.call import (
+    Argument,
+    Call,
+    MakeRoomResult,
+    as_text,
+    blocking,
+    make_room,
+    next_page,
+)
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.durability_wait import ROUND_S, Confirmation
@@ -46,7 +54,6 @@ from coordq.errors import (
     SchemaMismatch,
 )
 
-T = TypeVar("T")
 POLL_S = 0.25
 """The polling interval used when a blocking command has to be emulated by polling."""
 ROOM_POLL_S = 1.0
@@ -64,7 +71,7 @@ class AsyncAbstractEngine(EngineBase, ABC):
     """The base class of an engine, which adds Redis requests to the state in `EngineBase`."""
 
     @abstractmethod
-    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    async def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call, and repeats it if the connection is lost.
 
         Args:
@@ -79,11 +86,11 @@ class AsyncAbstractEngine(EngineBase, ABC):
         """
 
     @abstractmethod
-    async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+    async def run_many[T](self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs a batch of calls on any shards, and returns their results in order."""
 
     @abstractmethod
-    async def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
+    async def _run_pooled[T](self, call: Call[T], deadline: Deadline | None) -> T:
         """Runs a call that is made from within another call, ignoring the limit on open calls.
 
         The outer call already counts towards that limit. If the inner call had to queue, each could
@@ -117,6 +124,20 @@ class AsyncAbstractEngine(EngineBase, ABC):
     @abstractmethod
     async def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
+
+    async def execute_text(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
+        """Like `execute`, but returns the reply's strings as text."""
+        return as_text(await self.execute(shard, *command, timeout_s=timeout_s))
+
+    async def now_ms(self, shard: int = 0) -> int:
+        """Returns the time of a shard's server, in milliseconds since 1970."""
+        return schema.read_time(await self.execute(shard, "TIME"))
+
+    async def run_on_shards[**P, T](
+        self, make_call: Callable[Concatenate[int, P], Call[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> list[T]:
+        """Runs `make_call(shard, ...)` on one shard after the other, and returns the results."""
+        return [await self.run(make_call(shard, *args, **kwargs)) for shard in range(self.shards)]
 
     async def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
         """Runs a command. Returns None if the server has disabled or denied the command."""
@@ -171,9 +192,9 @@ class AsyncAbstractEngine(EngineBase, ABC):
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
         if is_stored and not isinstance(denied, Exception):
-            self.info_copies.reset(0, is_needed=check_rights.read(denied))
+            self.info_copies.reset(0, is_needed=check_rights.parse(denied))
             self.rights_checked.add(0)
-            self.shards = hello.read(layout)
+            self.shards = hello.parse(layout)
         else:
             if isinstance(layout, list) and not is_stored:
                 await check_new_namespace(self, info)
@@ -216,11 +237,7 @@ class AsyncAbstractEngine(EngineBase, ABC):
         await self.close()
 
 
-E = TypeVar("E", bound=AsyncAbstractEngine)
-C = TypeVar("C", bound=AsyncServerConnection)
-
-
-class AsyncShardConnection(ABC, Generic[E, C]):
+class AsyncShardConnection[E: AsyncAbstractEngine, C: AsyncServerConnection](ABC):
     """One connection to one shard, which is replaced when it breaks. Not for concurrent use."""
 
     __slots__ = ("_deadline", "_engine", "connection", "shard")
@@ -258,7 +275,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
     ) -> AbstractContextManager[None]:
         """Returns a context manager in which requests time out after `wait_s` plus `block_s`."""
 
-    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    async def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call, with the same arguments and errors as the engine's `run`."""
         self._deadline = deadline or self._engine.new_deadline()
         packed = self._engine.encoder.pack(call)
@@ -314,17 +331,17 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         self._deadline = self._engine.new_deadline()
         await self._keep(await self._repeat_if_lost(lambda: connect(self._deadline)))
 
-    def read(self, call: Call[T], reply: Any) -> T:
+    def read[T](self, call: Call[T], reply: Any) -> T:
         """Returns the result of a call from its raw reply."""
         return read_reply(call, reply)
 
-    async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat_if_lost[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         try:
             return await attempt()
         except ConnectionLost as error:
             return await self._repeat_until_connected(attempt, error)
 
-    async def _repeat_until_connected(
+    async def _repeat_until_connected[T](
         self, attempt: Callable[[], Awaitable[T]], error: ConnectionLost
     ) -> T:
         """Repeats an attempt that has failed with `error`, if there is time left."""
@@ -342,7 +359,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         if self.shard not in engine.rights_checked:
             check = acl.check_rights(engine.namespace, self.shard)
             denied = await self._run_by_sha_or_source(check, engine.encoder.pack(check))
-            engine.info_copies.reset(self.shard, is_needed=check.read(denied))
+            engine.info_copies.reset(self.shard, is_needed=check.parse(denied))
             engine.rights_checked.add(self.shard)
             engine.loss_detector.checked.discard(self.shard)
         if self.shard not in engine.loss_detector.checked:
@@ -402,7 +419,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         count = 1 if engine.address.kind == "cluster" else engine.shards
         for offset in range(count):
             call = make_room((self.shard + offset) % engine.shards, is_full=True)
-            room = call.read(await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
+            room = call.parse(await self._run_by_sha_or_source(call, engine.encoder.pack(call)))
             if room.has_deleted:
                 break
         return room

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from coordq.base.clock import monotonic
 from coordq.base.handler_state import current_claims, owner_of_caller
@@ -26,7 +26,6 @@ from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import REPLY_TIMEOUT_S
 from coordq.errors import RedisUnreachable
 
-T = TypeVar("T")
 FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
 OUTAGE_MIN_S: Final = 1.0
@@ -69,6 +68,20 @@ class OutageRecord:
         self._began_at = -math.inf
         self.failed_at = -math.inf
         """When a connection last failed, in monotonic seconds."""
+        self._timed_out_at = -math.inf
+
+    def note_renewal_error(self, error: BaseException) -> None:
+        """Records that a heartbeat or another renewal has failed just now."""
+        if isinstance(error, TimeoutError):
+            self._timed_out_at = monotonic()
+
+    def was_slow_within(self, seconds: float) -> bool:
+        """Returns whether a renewal has got no answer in time during the last `seconds`.
+
+        An overloaded Redis answers some workers and not others, which is no silence that it could
+        notice itself. A process that was kept waiting must assume that the others were too.
+        """
+        return monotonic() - self._timed_out_at < seconds
 
     def note_failure(self) -> None:
         """Records that a connection has failed just now."""
@@ -162,7 +175,7 @@ def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float 
     ) from error
 
 
-def retry_until_connected(
+def retry_until_connected[T](
     attempt: Callable[[], T], *, where: str, redis_timeout_s: float | None, deadline: Deadline
 ) -> T:
     """Repeats `attempt` on ConnectionLost, until the deadline and for `redis_timeout_s` at most.
@@ -176,7 +189,7 @@ def retry_until_connected(
     return tenacity.Retrying(**_retry_options(where, redis_timeout_s, deadline))(attempt)
 
 
-async def retry_until_connected_async(
+async def retry_until_connected_async[T](
     attempt: Callable[[], Awaitable[T]],
     *,
     where: str,

@@ -253,9 +253,9 @@ def _call_error(text: str, script: str, namespace: str) -> Exception:
 def wrong_store(url: str) -> WrongConsensusStore:
     """Returns the error for a process that does not use the consensus store of its fleet."""
     return WrongConsensusStore(
-        f"The consensus store {url} elects the leaders of this fleet and keeps its settings, and "
-        "this process does not use that store. Set it with --consensus, COORDQ_CONSENSUS or "
-        "consensus=. If that store is gone or was emptied, run `coordq fleet lease-mode`.",
+        f"The consensus store {url} elects the leaders of this fleet, and this process does not "
+        "use that store. Set it with --consensus, COORDQ_CONSENSUS or consensus=. If that store "
+        "is gone or was emptied, run `coordq fleet lease-mode`.",
         url=url,
     )
 

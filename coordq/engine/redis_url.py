@@ -8,8 +8,10 @@
 | `redis+cluster://[user:pass@]h1[:port],h2` | Cluster (`rediss+…` with TLS) |
 | `fake://[name]` | fakeredis, for unit tests only |
 
-coordq's own query parameters are `ns` (namespace), `shards`, `durability`, OBJECT_OPTIONS and
-SENTINEL_OPTIONS. redis-py gets the others.
+In each scheme, `valkey` may stand for `redis`.
+
+coordq's own query parameters are `ns` (namespace), `shards`, `durability`, `password_file`,
+OBJECT_OPTIONS and SENTINEL_OPTIONS. redis-py gets the others.
 
 redis-py is imported inside functions, so that defining an agent does not load it. It is imported as
 a whole package, since importing a submodule first fails if another thread is importing the package.
@@ -38,8 +40,10 @@ DEFAULT_NAMESPACE: Final = "main"
 _SINGLE_SERVER: Final = {"redis", "rediss", "unix"}
 _SEVERAL_HOSTS: Final = ("redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
 # Matches a URL up to the end of its credentials, such as "redis://user:secret@".
-_CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL)
-_WITHOUT_HOST: Final = re.compile(r"^(rediss?://[^:/@\[]*:)(?!\d*(?:[/?]|$))[^@]*$")
+_CREDENTIALS: Final = re.compile(r"""^([\s"']*[\w+]+://(?:[^:/?#]*:)?)?.*@""", re.DOTALL)
+_WITHOUT_HOST: Final = re.compile(
+    r"""^(["']?(?:redis|valkey)s?://[^:/@\[]*:)(?!\d*(?:[/?]|["']?$))[^@]*$"""
+)
 """Matches a URL such as "redis://user:secret", whose port is not a number.
 
 The "port" may really be a password, if a shell has cut off the `@host` that followed it.
@@ -96,6 +100,11 @@ class RedisURL:
     def has_rotating_login(self) -> bool:
         """Whether the user and password come from a credential provider, and so may change."""
         return "credential_provider" in self.options
+
+    @property
+    def has_hidden_password(self) -> bool:
+        """Whether `mask_password` has replaced a password."""
+        return "***" in (self.options.get("password"), *self.sentinel_options.values())
 
     @property
     def shown(self) -> str:
@@ -168,12 +177,14 @@ def parse(url: str | None = None, *, namespace: str | None = None, **objects: ob
     """
     if pinned := settings.pinned.get("URL"):
         url, namespace, objects = pinned, None, {}
-    url = _chosen_url(url)
+    url = re.sub(r"^valkey(?=s?[:+])", "redis", _chosen_url(url))
+    if url.startswith(("'", '"')):
+        raise _invalid(url, "remove the quotes, which `docker run --env-file` keeps in a value")
     scheme, separator, _ = url.partition("://")
     if not separator or scheme not in SCHEMES:
         raise _invalid(url, f"start it with one of {', '.join(s + '://' for s in SCHEMES)}")
     try:
-        return _with_objects(_parse(url, scheme, namespace), objects)
+        return _with_objects(_with_password_file(_parse(url, scheme, namespace)), objects)
     except CoordqError:
         raise
     except (ValueError, TypeError) as error:
@@ -243,11 +254,27 @@ def wrong_url(address: RedisURL, finding: str, suggested_url: str) -> InvalidInp
     for name, value in query.items():
         prefix, _, _ = name.partition("_")
         if applies_by_prefix.get(prefix, True):
-            kept[name] = "***" if "password" in name.lower() else value
+            kept[name] = "***" if name.lower().endswith("password") else value
     if kept:
         suggested_url += f"?{urlencode(kept, safe='*:/')}"
     message = f"The server at {address.shown} {finding}. Use {suggested_url}"
     return InvalidInput(message, code="invalid-url", url=address.shown)
+
+
+def _with_password_file(address: RedisURL) -> RedisURL:
+    """Adds the password from the file that the URL names, if any, to the options."""
+    path = _read_query(address.url.partition("?")[2]).get("password_file")
+    if path is None:
+        return address
+    if "password" in address.options:
+        raise _invalid(address.url, "leave out the password, which password_file gives")
+    from coordq.base.file_reader import read_text  # few URLs name a file
+
+    try:
+        password = read_text(Path(path)).rstrip("\r\n")
+    except ValueError as error:
+        raise _invalid(address.url, f"its password_file cannot be used: {error}") from None
+    return replace(address, options=address.options | {"password": password})
 
 
 def _with_objects(address: RedisURL, arguments: dict[str, object]) -> RedisURL:
@@ -354,7 +381,7 @@ def server_options(url: str) -> tuple[str, dict[str, Any]]:
 
     kind = {"unix": "unix", "rediss": "ssl"}.get(urlsplit(url).scheme, "tcp")
     options: dict[str, Any] = dict(redis.connection.parse_url(url))
-    for name in ("connection_class", *OBJECT_OPTIONS):
+    for name in ("connection_class", "password_file", *OBJECT_OPTIONS):
         options.pop(name, None)
     return kind, options
 
@@ -444,7 +471,7 @@ def _parse_hosts(url: str, scheme: str, query: dict[str, str]) -> RedisURL:
     hosts = tuple(_host(text, default_port) for text in netloc.split(",") if text)
     if not hosts:
         raise _invalid(url, "it names no host")
-    own_options = set[str](OBJECT_OPTIONS)
+    own_options = {"password_file", *OBJECT_OPTIONS}
     if scheme.endswith("sentinel"):
         own_options.update(SENTINEL_OPTIONS)
     for_redis_py = {name: text for name, text in query.items() if name not in own_options}

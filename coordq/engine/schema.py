@@ -13,7 +13,7 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.ids import SHARDS_MAX, allow_earlier_ids
 from coordq.engine import keys
-from coordq.engine.call import Call
+from coordq.engine.call import Call, as_text
 from coordq.engine.durability import Durability
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
@@ -28,7 +28,7 @@ def read_info(reply: bytes | None) -> dict[str, str]:
     A managed Redis may omit any field. `reply` is None if the server rejected INFO.
     """
     fields = {}
-    for line in (reply or b"").decode(errors="replace").splitlines():
+    for line in as_text(reply or b"").splitlines():
         name, colon, value = line.partition(":")
         if colon:
             fields[name] = value.strip()
@@ -186,7 +186,7 @@ def hello(address: RedisURL, durability: Durability, *, known: int = 0) -> Call[
         durability.note_setting(reply[2], asked_at=asked_at)
         return shards
 
-    return Call("engine/hello", 0, (SCHEMA, known or address.shards), read)
+    return Call("engine/hello", 0, (SCHEMA, known or address.shards), read, raw=True)
 
 
 def read_layout(namespace: str) -> tuple[str, ...]:

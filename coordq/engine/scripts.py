@@ -1,9 +1,9 @@
 """Loads the Lua scripts and checks their calls.
 
-`lua/<feature>/<name>.lua` is a script, and a file in a `lib` folder is a library. Each begins with
+`lua/<feature>/<name>.lua` is a script, and a file in a `lib` folder is a module. Each begins with
 a header comment, which lists KEYS, ARGV and the result. Before a script is sent to Redis:
 
-- `--- @include tasks/lib/record` is replaced with that library, the first time it occurs.
+- The modules that it imports are added to it; see `lua_linker.py`.
 - `--- @once` wraps the script in `lib/receipt`, which answers a retry with the stored reply.
 - `--- @embed topology/get` inserts that script into a Lua table, as a function that takes ARGV.
 - `ARG.queue` becomes `ARGV[2]`, and `ARG_INDEX.queue` becomes `2`, as the header says.
@@ -25,11 +25,14 @@ from typing import Any, Final
 
 from coordq.base import settings
 from coordq.engine import codes
+from coordq.engine.lua_linker import Linker, LuaFile, script_error
 from coordq.errors import CoordqError
 
-_INCLUDE: Final = re.compile(r"^( *)--- @include (\S+)", re.MULTILINE)
 _EMBED: Final = re.compile(r"^ *--- @embed (\S+)$", re.MULTILINE)
 _ONCE: Final = re.compile(r"^--- @once$", re.MULTILINE)
+_RUN_ONCE: Final = (
+    "--- @import run_once from lib/receipt\nreturn run_once(ARGV, function()\n{}end)\n"
+)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
 # Matches an argument in a script's header, such as "ARGV[2]  queue".
 _ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
@@ -77,9 +80,9 @@ class Script:
         """Raises CoordqError (script-error) if the script does not accept `amount` arguments."""
         missing = self.args[amount:]
         if missing:
-            raise _script_error(f"{self.name} was called without: {', '.join(missing)}.")
+            raise script_error(f"{self.name} was called without: {', '.join(missing)}.")
         if amount > len(self.args) and self.rest is None:
-            raise _script_error(
+            raise script_error(
                 f"{self.name} takes {len(self.args)} arguments and was called with {amount}."
             )
 
@@ -91,7 +94,7 @@ class Script:
         """
         expected = self.args if self.rest is None else (*self.args, self.rest)
         if arguments.keys() != set(expected):
-            raise _script_error(
+            raise script_error(
                 f"{self.name} takes {', '.join(expected)}, "
                 f"and was called with {', '.join(arguments)}."
             )
@@ -99,10 +102,6 @@ class Script:
         if self.rest is not None:
             values.extend(arguments[self.rest])
         return tuple(values)
-
-
-def _script_error(message: str) -> CoordqError:
-    return CoordqError(message, code="script-error")
 
 
 def _script_missing(message: str) -> CoordqError:
@@ -133,26 +132,21 @@ def lua_root() -> Traversable:
 
 
 def _read(name: str) -> str:
-    return _read_below(lua_root(), name)  # type: ignore[arg-type]  # paths are hashable
-
-
-@cache  # many scripts include the same libraries
-def _read_below(root: Traversable, name: str) -> str:
-    file = root.joinpath(*f"{name}.lua".split("/"))
+    file = lua_root().joinpath(*f"{name}.lua".split("/"))
     if not file.is_file():
-        raise _script_missing(f"lua/{name}.lua is missing: reinstall the coordq package.")
+        raise _script_missing(f"lua/{name}.lua is missing: reinstall coordq, or correct the name.")
     return file.read_text(encoding="utf-8")
 
 
 def _resolve_arguments(name: str, body: str, arguments: list[str]) -> str:
-    """Replaces `ARG.<name>` and `ARG_INDEX.<name>` in the body of a script or library."""
+    """Replaces `ARG.<name>` and `ARG_INDEX.<name>` in the body of a script or module."""
 
     def replace(match: re.Match[str]) -> str:
         prefix, argument = match.groups()
         if arguments.count(argument) != 1:
-            raise _script_error(
+            raise script_error(
                 f"lua/{name}.lua uses {match[0]}, but its header does not name exactly one such "
-                "argument. A library has no arguments, so pass it a parameter."
+                "argument. A module has no arguments, so pass it a parameter."
             )
         index = arguments.index(argument) + 1
         return f"ARGV[{index}]" if prefix == "ARG" else str(index)
@@ -160,7 +154,6 @@ def _resolve_arguments(name: str, body: str, arguments: list[str]) -> str:
     return _ARGUMENT_NAME.sub(replace, body)
 
 
-@cache  # many scripts include the same libraries
 def _resolve_codes(name: str, body: str) -> str:
     """Inlines the constants from `codes.py`, and merges them with adjacent string literals.
 
@@ -171,10 +164,10 @@ def _resolve_codes(name: str, body: str) -> str:
         group, member = match.groups()
         code = getattr(getattr(codes, group, None), member, None)
         if code is None:
-            raise _script_error(
+            raise script_error(
                 f"lua/{name}.lua uses {match[0]}, which coordq/engine/codes.py does not define."
             )
-        if isinstance(code, int):
+        if isinstance(code, int | float):
             return str(code)
         return f"{_CODE_QUOTE}{code}{_CODE_QUOTE}"
 
@@ -182,48 +175,24 @@ def _resolve_codes(name: str, body: str) -> str:
     return _JOINT.sub("", replaced).replace(_CODE_QUOTE, "'")
 
 
-def _assemble(name: str, text: str, arguments: list[str], visible: set[str]) -> str:
-    """Returns the body of a file as plain Lua.
-
-    Args:
-        visible: The libraries that are already in scope. The file's top-level includes are added to
-            this set.
-    """
+def _resolve(name: str, text: str, arguments: list[str]) -> str:
+    """Returns the code of a file, without its header and with values in place of names."""
     body = _HEADER.sub("", text, count=1)
-    body = _resolve_arguments(name, body, arguments)
-    body = _resolve_codes(name, body)
-    # A library that is included inside a Lua block is in scope only until that block ends. This
-    # stack holds (end offset, included libraries) for the blocks that are still open.
-    blocks: list[tuple[int, set[str]]] = []
-
-    def leave_blocks(position: int) -> None:
-        while blocks and blocks[-1][0] <= position:
-            visible.difference_update(blocks.pop()[1])
-
-    def include(match: re.Match[str]) -> str:
-        indent, library = match.groups()
-        leave_blocks(match.start())
-        if library in visible:
-            return ""
-        visible_before = set(visible)
-        visible.add(library)
-        source = _assemble(library, _read(library), [], visible)
-        if indent:
-            # Find the end of the enclosing Lua block, which is the next line with less indentation.
-            # Indentation is reliable, because StyLua formats all scripts.
-            outer_line = re.compile(rf"\n(?!{indent}) *\S").search(body, match.end())
-            block_end = outer_line.start() if outer_line else len(body)
-            blocks.append((block_end, visible - visible_before))
-        return source
-
-    assembled = _INCLUDE.sub(include, body)
-    leave_blocks(len(body))
-    return assembled
+    return _resolve_codes(name, _resolve_arguments(name, body, arguments))
 
 
-def library_source(name: str) -> str:
-    """Returns a library as plain Lua, with the libraries that it includes."""
-    return _assemble(name, _read(name), [], {name})
+def _module(name: str) -> LuaFile:
+    return _parse_module(lua_root(), name)  # type: ignore[arg-type]  # paths are hashable
+
+
+@cache  # many scripts import the same modules
+def _parse_module(_root: Traversable, name: str) -> LuaFile:
+    return LuaFile(name, _resolve(name, _read(name), []), is_module=True)
+
+
+def link(code: str) -> str:
+    """Returns Lua code together with the modules that it imports, for trying them out."""
+    return Linker("code", LuaFile("code", code, is_module=False), _module).source()
 
 
 @cache
@@ -239,14 +208,16 @@ def load(name: str) -> Script:
     if header is None:
         raise _script_missing(f"lua/{name}.lua does not open with its header comment.")
     declared = _ARGUMENT_LINE.findall(header[1])
-    included: set[str] = set()
-    source = _assemble(name, text, [argument for _, argument in declared], included)
-    embedded = frozenset(_EMBED.findall(text))
-    if embedded:  # Skip the slow search if the script embeds nothing.
-        source = _EMBED.sub(_embed, source)
+    code = _resolve(name, text, [argument for _, argument in declared])
     runs_once = _ONCE.search(text) is not None
     if runs_once:
-        source = f"{library_source('lib/receipt')}return run_once(ARGV, function()\n{source}end)\n"
+        code = _RUN_ONCE.format(code)
+    embedded = frozenset(_EMBED.findall(text))
+    if embedded:  # Such a script imports nothing, since each embedded one has its own modules.
+        source, modules = _EMBED.sub(_embed, code), {}
+    else:
+        linker = Linker(name, LuaFile(name, code, is_module=False), _module)
+        source, modules = linker.source(), linker.exports
     return Script(
         name=name,
         source=source,
@@ -254,10 +225,9 @@ def load(name: str) -> Script:
         header=header[1],
         args=tuple(argument for dots, argument in declared if not dots),
         rest=next((argument for dots, argument in declared if dots), None),
-        checks_layout="lib/layout" in included,
-        may_use_reserve="lib/reserve" in included,
-        # `included` lacks the libraries that are included inside a block.
-        reads_info="function read_info(" in source,
+        checks_layout="lib/layout" in modules,
+        may_use_reserve="lib/reserve" in modules,
+        reads_info="lib/server_info" in modules or any(load(one).reads_info for one in embedded),
         runs_once=runs_once,
         embedded=embedded,
     )
@@ -270,7 +240,7 @@ def _embed(match: re.Match[str]) -> str:
 
 
 def _file_names(folder: Traversable, prefix: str = "") -> Iterator[str]:
-    """Yields the names of all scripts and libraries below a folder."""
+    """Yields the names of all scripts and modules below a folder."""
     for entry in folder.iterdir():
         if entry.is_dir():
             yield from _file_names(entry, f"{prefix}{entry.name}/")
@@ -279,10 +249,10 @@ def _file_names(folder: Traversable, prefix: str = "") -> Iterator[str]:
 
 
 def names() -> list[str]:
-    """Returns the names of all scripts, without the libraries."""
+    """Returns the names of all scripts, without the modules."""
     return sorted(name for name in _file_names(lua_root()) if "lib" not in name.split("/"))
 
 
 def read_all() -> str:
-    """Returns the text of all scripts and libraries."""
+    """Returns the text of all scripts and modules."""
     return "".join(map(_read, _file_names(lua_root())))

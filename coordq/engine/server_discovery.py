@@ -256,7 +256,7 @@ class SentinelLocator:
         pause_s = MASTER_VALID_S
         try:
             self.locate(0, refresh=True, deadline=deadline)
-        except (ConnectionLost, CoordqError):
+        except ConnectionLost, CoordqError:
             pause_s = SENTINELS_PAUSE_S
         self._ask_at = monotonic() + pause_s
         self._promoted_at_last_ask = promoted

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from coordq.engine.call import BatchCalls
 from coordq.engine.sync_engine import Engine
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class Batcher(Generic[T, R]):
+class Batcher[T, R]:
     """Has the interface of `AsyncBatcher`, but sends each item immediately in its own call."""
 
     def __init__(self, engine: Engine, calls: BatchCalls[T, R]) -> None:

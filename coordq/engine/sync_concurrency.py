@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, nullcontext
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from coordq.errors import ClientClosed
 
-R = TypeVar("R")
 sleep = time.sleep
 Lock = threading.Lock
 lock_scope = os.getpid
@@ -29,10 +28,7 @@ class ClosableProtocol(Protocol):
         """Releases the object's resources."""
 
 
-C = TypeVar("C", bound=ClosableProtocol)
-
-
-class SharedValue(Generic[C]):
+class SharedValue[C: ClosableProtocol]:
     """Holds one value for all threads. This is the sync counterpart of `LoopLocal`."""
 
     def __init__(self, make: Callable[[], C]) -> None:
@@ -55,12 +51,12 @@ def time_limit(_seconds: float) -> AbstractContextManager[None]:
     return nullcontext()
 
 
-def run_in_thread(function: Callable[[], R]) -> R:
+def run_in_thread[R](function: Callable[[], R]) -> R:
     """Calls `function` directly. Sync code is allowed to block, so no other thread is needed."""
     return function()
 
 
-def result_of(future: Future[R]) -> R:
+def result_of[R](future: Future[R]) -> R:
     """Waits for another thread's future, and cancels it on Ctrl-C.
 
     Raises ClientClosed if the future was cancelled.
@@ -80,7 +76,7 @@ class SingleFlight:
     would need a lock that is unsafe across a fork.
     """
 
-    def run(self, key: Hashable, request: Callable[[], R]) -> R:
+    def run[R](self, key: Hashable, request: Callable[[], R]) -> R:
         """Returns the result of `request`."""
         return request()
 

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-# The first connection would import the next three modules lazily, and a fork in the middle of an
-# import is unsafe. Import them now instead: while this module is being loaded, the lock
-# `features.loading` makes forks wait.
-import email.parser  # noqa: F401
-import encodings.idna  # noqa: F401
-import importlib.readers  # noqa: F401
 import socket
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import redis
 
+import coordq.engine.early_imports  # noqa: F401
 from coordq.base.clock import now_ms
 from coordq.engine import tls
 from coordq.engine.redis_errors import ignore_refused_command

@@ -12,7 +12,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import redis
 
@@ -23,6 +23,7 @@ from coordq.engine import connect_errors, fake
 from coordq.engine._sync.protocol import AbstractEngine, ServerConnection, ShardConnection
 from coordq.engine.call import Argument, Call
 from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.engine_base import is_pod_without_url
 from coordq.engine.reconnect import note_sent
 from coordq.engine.redis_errors import (
     REPLACED,
@@ -47,7 +48,6 @@ from coordq.engine.wire import (
 )
 from coordq.errors import FlowNotFound, RedisFull, SchemaMismatch, TaskNotFound
 
-T = TypeVar("T")
 SENT_AHEAD_MAX = 2
 """How many calls `run_many` keeps in flight, so that Redis runs one while the next is encoded."""
 CALLS_MAX = 32
@@ -132,7 +132,7 @@ class Engine(AbstractEngine):
 
     # -- Running scripts and commands --------------------------------------------------------------
 
-    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call in the calling thread."""
         return _PooledConnection(self, call.shard).run(call, deadline)
 
@@ -140,7 +140,7 @@ class Engine(AbstractEngine):
     # round trip, so the nested call never has to wait for it.
     _run_pooled = run
 
-    def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+    def run_many[T](self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls on any shards, sending each one before reading the previous call's reply."""
         batches = self.pool.get().batches
         if len(batches) >= BATCHES_MAX:
@@ -148,7 +148,7 @@ class Engine(AbstractEngine):
         with _wait_for_turn(batches, NO_DEADLINE):
             return self._run_pipelined(calls)
 
-    def _run_pipelined(self, calls: Iterable[Call[T]]) -> list[T]:
+    def _run_pipelined[T](self, calls: Iterable[Call[T]]) -> list[T]:
         results: list[T] = []
         pending: deque[tuple[Call[T], BlockingConnection | None]] = deque()
         try:
@@ -172,7 +172,7 @@ class Engine(AbstractEngine):
                     connection.close()
         return results
 
-    def _receive(
+    def _receive[T](
         self, call: Call[T], connection: BlockingConnection | None, deadline: Deadline
     ) -> T:
         """Returns the result of a call after `send_ahead`, and runs it again if necessary."""
@@ -181,7 +181,7 @@ class Engine(AbstractEngine):
         pooled = _PooledConnection(self, call.shard, deadline)
         try:
             reply = pooled.receive(call, connection)
-        except (ConnectionLost, NoScriptError, RedisFull, SchemaMismatch):
+        except ConnectionLost, NoScriptError, RedisFull, SchemaMismatch:
             return self.run(call, deadline)
         return pooled.read(call, reply)
 
@@ -316,7 +316,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
         connection.set_timeout(block_s + wait_s)
         return _NO_GUARD
 
-    def read(self, call: Call[T], reply: Any) -> T:
+    def read[T](self, call: Call[T], reply: Any) -> T:
         try:
             return read_reply(call, reply)
         except (TaskNotFound, FlowNotFound) as error:
@@ -390,4 +390,6 @@ def open_engine(
         SchemaMismatch: If the namespace has another version or number of shards.
     """
     address = parse(url, namespace=namespace, **objects)
-    return Engine(address, redis_timeout_s=redis_timeout_s, name=name).start()
+    engine = Engine(address, redis_timeout_s=redis_timeout_s, name=name)
+    engine.needs_worker = is_pod_without_url(url)
+    return engine.start()

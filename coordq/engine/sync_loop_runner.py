@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.clock import monotonic
@@ -17,7 +17,6 @@ from coordq.base.process_local import ProcessLocal
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import ClientClosed
 
-R = TypeVar("R")
 STOP_LATER_S: Final = 3.0
 """How long a client's event loop keeps running if the client is discarded without `close`.
 
@@ -35,7 +34,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return monotonic()  # freezegun cannot stop this clock.
 
-    def run_in_executor(
+    def run_in_executor[R](
         self, executor: Any, func: Callable[..., R], *args: object
     ) -> asyncio.Future[R]:
         if executor is not None:
@@ -90,7 +89,7 @@ class LoopThread:
         self._stop = asyncio.Event()
         self._is_closed = False
 
-    def submit(self, work: Callable[[], Awaitable[R]]) -> Future[R]:
+    def submit[R](self, work: Callable[[], Awaitable[R]]) -> Future[R]:
         """Starts `work()` on the loop. Raises ClientClosed."""
         with self._lock:
             if self._is_closed:
@@ -140,7 +139,7 @@ def _stop_unclosed(thread: ProcessLocal[LoopThread]) -> None:
     thread.get().stop_later()
 
 
-async def _call(work: Callable[[], Awaitable[R]]) -> R:
+async def _call[R](work: Callable[[], Awaitable[R]]) -> R:
     return await work()
 
 
@@ -151,7 +150,7 @@ class LoopRunner:
         self._thread = ProcessLocal(LoopThread)
         weakref.finalize(self, _stop_unclosed, self._thread).atexit = False
 
-    def run(self, work: Callable[[], Awaitable[R]]) -> R:
+    def run[R](self, work: Callable[[], Awaitable[R]]) -> R:
         """Returns the result of `work()`; Ctrl-C cancels it. Raises ClientClosed."""
         return result_of(self._thread.get().submit(work))
 

@@ -14,7 +14,7 @@ import random
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -27,7 +27,6 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.wire import read_reply
 from coordq.errors import CoordqError, RedisUnreachable
 
-T = TypeVar("T")
 Check = tuple[Argument, ...]
 """A periodic request: the name of a script or Redis command, followed by its arguments."""
 
@@ -70,7 +69,7 @@ def run_checks(shard: int, checks: Sequence[Check]) -> Call[list[list[Any]]]:
     For each request, its result has `[raw reply]` if it succeeded or `[]` if it failed.
     """
     args = tuple(word for check in checks for word in (len(check), *check))
-    return Call(SCRIPT, shard, args, list)
+    return Call(SCRIPT, shard, args, list, raw=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +92,7 @@ class TickEngine(AsyncEngine):
         """For each shard, the number of the last tick (see `until_tick`) that started a batch."""
         self._tick_senders = BackgroundTasks()
 
-    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    async def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one script call, batched with other periodic requests where possible."""
         shared = [] if deadline else await self._join_tick(call.shard, (call.script, *call.args))
         if not shared:
@@ -170,7 +169,7 @@ class TickEngine(AsyncEngine):
         with skip_replica_wait():
             replies = await super().run(run_checks(shard, requests))
         if self.address.can_have_replicas and (plan := replies.pop()):
-            self.durability.note_plan(shard, prepare.read(plan[0]), asked_at=asked_at)
+            self.durability.note_plan(shard, prepare.parse(plan[0]), asked_at=asked_at)
         for check, reply in zip(checks, replies, strict=True):
             if not check.reply.cancelled():
                 check.reply.set_result(reply)

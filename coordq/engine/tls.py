@@ -74,7 +74,7 @@ def configure(context: ssl.SSLContext, options: Mapping[str, Any]) -> None:
             raise OSError(f"{name} cannot be used: {error}") from error
 
 
-def _apply(context: ssl.SSLContext, name: str, options: Mapping[str, Any]) -> None:  # noqa: C901
+def _apply(context: ssl.SSLContext, name: str, options: Mapping[str, Any]) -> None:
     value = options[name]
     match name:
         case "ssl_ca_certs":

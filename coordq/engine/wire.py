@@ -16,7 +16,7 @@ from hiredis import pack_command
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import dry_run, keys, scripts
-from coordq.engine.call import Argument, Call, T
+from coordq.engine.call import Argument, Call
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 
 CONNECT_TIMEOUT_S: Final = 3.0
@@ -172,14 +172,14 @@ def limit_timeouts(options: dict[str, Any], longest_s: float) -> dict[str, Any]:
     return options | {name: min(options[name], longest_s) for name in names}
 
 
-def read_reply(call: Call[T], reply: Any) -> T:
+def read_reply[T](call: Call[T], reply: Any) -> T:
     """Converts a raw reply to the call's result. Raises UnrecognizedData if it is malformed."""
     # The call is complete, so clear its retry state. If the same `Call` object is run again, Redis
     # must execute it instead of deduplicating it.
     call.nonce = ""
     call.first_sent_at = None
     try:
-        return call.read(reply)
+        return call.read(reply) if call.raw else call.parse(reply)  # Saves the hot path a call.
     except CoordqError:
         raise
     except READ_ERRORS as error:

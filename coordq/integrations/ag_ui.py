@@ -18,7 +18,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.errors import Conflict, CoordqError, InvalidInput
-from coordq.work.tasks.output.reader import has_items_after
+from coordq.work.journal.output.reader import has_items_after
 
 try:
     from ag_ui import core
@@ -27,7 +27,7 @@ except ImportError as error:
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
-    from coordq.work.tasks.output.model import OutputItem
+    from coordq.work.journal.output.model import OutputItem
 
 __all__ = ["resumed_task_id", "stream_run"]
 

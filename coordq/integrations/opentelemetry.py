@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import coordq
 from coordq.base import settings, tracing
+from coordq.base.claim_protocols import CurrentClaim
 from coordq.base.json_fields import parse_object
 from coordq.errors import missing_extra
 from coordq.work.process import logs
@@ -32,7 +33,7 @@ except ImportError as missing:
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
     from coordq.fleet.routing.model import RouteDecision
-    from coordq.work.handlers.replay.steps.steps import StepCall
+    from coordq.work.replay.steps.steps import StepCall
     from coordq.work.tasks.calls.finish import TaskOutcome
 
 _W3C: Final = TraceContextTextMapPropagator()
@@ -158,7 +159,7 @@ class SpanMaker:
             try:
                 yield
                 outcome = "succeeded"
-            except (RateLimited, Snooze):
+            except RateLimited, Snooze:
                 outcome = "postponed"
                 raise
             except Exception as error:
@@ -170,11 +171,11 @@ class SpanMaker:
                 # the nested step's name on this span, and that name must be overwritten.
                 span.set_attributes(_step_attributes(call) | {"coordq.outcome": outcome})
 
-    async def process(
+    async def process[ClaimT: CurrentClaim](
         self,
-        claim: tracing.ClaimT,
+        claim: ClaimT,
         agent: str,
-        run: Callable[[tracing.ClaimT], Awaitable[TaskOutcome | None]],
+        run: Callable[[ClaimT], Awaitable[TaskOutcome | None]],
     ) -> TaskOutcome | None:
         """Runs a task or listener in a consumer span, whose parent is the sender's span."""
         task = claim.name if claim.message is None else None

@@ -11,8 +11,8 @@ from coordq.engine.codes import END_NOTICE
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
 from coordq.work.process.logs import TASK_LOGGER
+from coordq.work.tasks.claim_secrets import current_secrets
 from coordq.work.tasks.control_exceptions import Retry
-from coordq.work.tasks.values.secret_arguments import current_secrets
 
 try:
     import sentry_sdk

@@ -33,8 +33,6 @@ TOO_LARGE: Final = f"The request limit is {MAX_BODY_BYTES:,} bytes. Send a refer
 SHUTDOWN_S: Final = 5
 """How long open requests and streams may continue after SIGTERM."""
 HEALTH_PATH: Final = "/healthz"
-PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
-"""Headers which reveal that a request was forwarded by a proxy or tunnel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,9 @@ class HTTPResponse:
     async def __call__(self, _scope: Scope, _receive: Receive, send: Send) -> None:
         body = self.body.encode()
         length = {} if self.status == HTTPStatus.NO_CONTENT else {"content-length": str(len(body))}
-        await start_response(send, self.status, {**self.headers, **length})
+        headers = {**self.headers, **length}
+        pairs = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+        await send({"type": "http.response.start", "status": self.status, "headers": pairs})
         await send({"type": "http.response.body", "body": body})
 
 
@@ -98,7 +98,7 @@ class AccessMiddleware:
     /healthz is exempt, because health probes have neither a token nor the right host name.
 
     A GET request needs no token if its path matches the glob `public_paths`. Without a token, its
-    caller is None. With `refuse_proxies`, a server without tokens rejects proxied requests.
+    caller is None.
     """
 
     def __init__(
@@ -108,10 +108,8 @@ class AccessMiddleware:
         make_error: MakeError | None = None,
         *,
         public_paths: str = "",
-        refuse_proxies: bool = False,
     ) -> None:
         self._public_paths = public_paths
-        self._refuse_proxies = refuse_proxies and not rules.tokens
         self._app = app
         self._prefix = rules.path_prefix
         self._make_error = make_error or error_response
@@ -181,12 +179,6 @@ class AccessMiddleware:
             return _Refusal(421, "foreign-host", text)
         if origin is not None and origin.partition("://")[2] != host:
             return _Refusal(403, "foreign-origin", f"Web pages from {origin} may not call coordq.")
-        if self._refuse_proxies and any(header in headers for header in PROXY_HEADERS):
-            text = (
-                "This server has no tokens, so it does not answer requests that come through a "
-                "proxy. Start it with --token-file, or set COORDQ_TOKEN."
-            )
-            return _Refusal(403, "permission-denied", text)
         if not may_enter:
             text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
             challenge = {"WWW-Authenticate": "Bearer", "Connection": "close"}
@@ -220,12 +212,6 @@ def read_headers(scope: Scope) -> dict[str, str]:
     return {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}
 
 
-async def start_response(send: Send, status: int, headers: Mapping[str, str]) -> None:
-    """Sends the status and the headers."""
-    pairs = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
-    await send({"type": "http.response.start", "status": status, "headers": pairs})
-
-
 def _too_large(size: int) -> _Refusal | None:
     return _Refusal(413, "payload-too-large", TOO_LARGE) if size > MAX_BODY_BYTES else None
 
@@ -244,11 +230,8 @@ async def _receive_after(unread: list[Message], receive: Receive) -> Message:
     return unread.pop() if unread else await receive()
 
 
-async def run_until_disconnect(receive: Receive, *work: Coroutine[Any, Any, Any]) -> Any:
-    """Runs coroutines until one of them finishes or the client disconnects.
-
-    Returns the result of `work[0]`, or None if that coroutine was cancelled.
-    """
+async def run_until_disconnect(receive: Receive, work: Coroutine[Any, Any, Any]) -> Any:
+    """Returns the result of a coroutine, or cancels it and returns None if the client leaves."""
 
     async def wait_for_disconnect() -> None:
         while (await receive())["type"] != "http.disconnect":
@@ -256,7 +239,7 @@ async def run_until_disconnect(receive: Receive, *work: Coroutine[Any, Any, Any]
 
     try:
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(part) for part in (*work, wait_for_disconnect())]
+            running = [group.create_task(part) for part in (work, wait_for_disconnect())]
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             for task in running:
                 task.cancel()
@@ -302,7 +285,7 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
     """Opens the port, and returns the socket and its URL.
 
     Raises:
-        InvalidSetting: The port is in use, or other machines could call without a token.
+        InvalidSetting: The port is in use, or it is meant for other machines, which have no token.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -318,8 +301,8 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
     if others_can_call and not rules.tokens:
         listener.close()
         raise InvalidSetting(
-            "With this --host or --allow-host, other machines could call the server without a "
-            "token. Give --token-file, or set COORDQ_TOKEN."
+            "This --host or --allow-host is for other machines, which cannot call without a token. "
+            "Give --token-file, or set COORDQ_TOKEN."
         )
     url_host = f"[{host}]" if ":" in host else host
     return listener, f"http://{url_host}:{port}{rules.path_prefix}"
@@ -333,17 +316,11 @@ async def serve(
     make_error: MakeError = error_response,
     *,
     public_paths: str = "",
-    has_login: bool = False,
 ) -> None:
-    """Serves `app` behind the access checks, until SIGINT or SIGTERM.
-
-    With `has_login`, the application checks tokens itself.
-    """
+    """Serves `app` behind the access checks, until SIGINT or SIGTERM."""
     import uvicorn  # Imported here so that the rest of this module works without the `web` extra.
 
-    guarded = AccessMiddleware(
-        app, rules, make_error, public_paths=public_paths, refuse_proxies=not has_login
-    )
+    guarded = AccessMiddleware(app, rules, make_error, public_paths=public_paths)
 
     async def stoppable(scope: Scope, receive: Receive, send: Send) -> None:
         try:

@@ -26,13 +26,13 @@ from coordq.errors import InvalidInput
 from coordq.integrations.rq.model import job_id_of
 from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.options.spec import read_spec
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.secret_arguments import names_in_headers
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.journal.model import StepRecord
     from coordq.work.schedules.calls import ScheduleView
     from coordq.work.tasks.catalog.model import TaskDefinition
-    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
 _PATCH_KEYS: Final = ("context_changes", "state_changes")

@@ -67,8 +67,7 @@ class OpenRequests:
         if caller is None and len(requests) >= self._bound:
             requests.pop(0).revoke()
         elif len(requests) >= self._bound:
-            log_call(caller, scope["method"], "too-many-requests", path=scope["path"])
-            await self._too_many(caller)(scope, receive, send)
+            await self._too_many(caller, scope)(scope, receive, send)
             return
 
         def is_allowed() -> bool:
@@ -81,8 +80,7 @@ class OpenRequests:
             if await request.run_while(is_allowed, app):
                 return
             if caller is None:
-                log_call(caller, scope["method"], "too-many-requests", path=scope["path"])
-                await request.end_with(self._too_many(caller))
+                await request.end_with(self._too_many(caller, scope))
             else:
                 log_call(caller, scope["method"], "invalid-token", path=scope["path"])
                 headers = {"WWW-Authenticate": "Bearer", "Connection": "close"}
@@ -95,7 +93,9 @@ class OpenRequests:
                 if not requests:
                     del self._open[key]
 
-    def _too_many(self, caller: Caller | None) -> HTTPResponse:
+    def _too_many(self, caller: Caller | None, scope: Scope) -> HTTPResponse:
+        """Logs a request that exceeds the limit, and returns its response."""
+        log_call(caller, scope["method"], "too-many-requests", path=scope["path"])
         text = (
             f"This token has {self._bound:,} requests, waits or streams open, which is its limit. "
             "Close some, or ask the server's operator to raise --max-open-requests."

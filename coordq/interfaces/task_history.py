@@ -1,11 +1,11 @@
-"""Helpers that the CLI and the dashboard share for task history, children and counts."""
+"""Helpers that the CLI and the dashboard share for task history and children."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordq.base.clock import redis_now_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
@@ -15,8 +15,8 @@ from coordq.work.tasks.options.builtin_names import PLAN, task_suffix
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.interfaces.masking import TaskMask
+    from coordq.work.journal.model import StepRecord
     from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
-    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
 UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
@@ -123,11 +123,3 @@ def history_start_ms(client: Client, state: str | None) -> int | None:
     or "cancelled", because such a listing does not depend on the history.
     """
     return client.history.info().since_ms if state in {None, "succeeded", "cancelled"} else None
-
-
-def count_unfinished(client: Client, state: str | None = None, **filters: Any) -> tuple[int, bool]:
-    """Returns how many unfinished tasks match the filters, and whether that count is exact."""
-    unfinished = [name for name in UNFINISHED if state in {None, name}]
-    states = [state] if state in {"held", "retrying"} else unfinished
-    counts = [client.tasks.count(state=name, **filters) for name in states]
-    return sum(counted.count for counted in counts), all(counted.exact for counted in counts)

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import plain
 from coordq.base.terminal import printable, printable_json
 
-_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
-_KIBI: Final = 1024
-
 
 def format_size(amount: float) -> str:
     """Formats a number of bytes, as in "512 B" or "1.5 MiB"."""
-    for unit in _UNITS[:-1]:
-        if amount < _KIBI:
-            return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
-        amount /= _KIBI
-    return f"{amount:.1f} {_UNITS[-1]}"
+    from humanize import naturalsize  # A worker imports this module, but formats no sizes.
+
+    return re.sub("Bytes?", "B", naturalsize(amount, binary=True))
 
 
 def format_number(amount: float) -> str:

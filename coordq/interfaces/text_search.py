@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.masking import TaskMask
-from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.options.model import unique_digest
+from coordq.work.values.blob_reference import BlobReference
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -6,7 +6,7 @@ from coordq.testing.inline_runner import InlineRunner
 from coordq.testing.rehearsal.driver import rehearse
 from coordq.testing.rehearsal.model import Finding, Rehearsal
 from coordq.testing.replay import check_replay, check_replay_async
-from coordq.work.tasks.journal.saved_journal import SavedJournal
+from coordq.work.journal.saved_journal import SavedJournal
 
 __all__ = [
     "FakeContext",

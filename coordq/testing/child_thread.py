@@ -46,8 +46,7 @@ class ChildThread(ChildProcess):
             try:
                 with closing(table), child_socket, asyncio.Runner() as runner:
                     start = ChildStart(child.name, child_socket, table, settings)
-                    main = _ThreadMain(start, LoadedApplication(agents, settings), template=None)
-                    work = main.run(child_socket)
+                    work = _serve(start, LoadedApplication(agents, settings))
                     code = run_until_done(runner.get_loop(), work, threads=settings.pool_size)
             finally:
                 child._exited(code)
@@ -81,37 +80,9 @@ class ChildThread(ChildProcess):
         """Does nothing, since the subprocesses may belong to the test."""
 
 
-class _ThreadMain(ChildMain):
-    """The main code of a worker's child process, adapted to run in a thread.
-
-    It neither handles OS signals nor exits the process, which belongs to the test.
-    """
-
-    # Do not exit when a handler is stuck. A real child process would, but this code runs inside the
-    # test's own process.
-    _ends_for_stuck_runs = False
-
-    async def run(self, sock: socket.socket) -> int:
-        try:
-            return await super().run(sock)
-        # Close the connections explicitly, because the process does not exit with this thread.
-        finally:
-            self._parent.close()
-            if hasattr(self, "_engine"):
-                await self._engine.close()
-
-    def _watch_signals(self) -> None:
-        pass
-
-    async def _end_threads(self) -> None:
-        """Stops waiting for the handlers' threads, but leaves them running.
-
-        An interrupted handler might never release a lock that the test needs.
-        """
-        self._executor.threads.stop_waiting()
-
-    async def _kill_subprocesses(self) -> None:
-        """Does nothing, since the subprocesses may belong to the test."""
-
-    def _exit_process(self) -> None:
-        pass
+async def _serve(start: ChildStart, application: LoadedApplication) -> int:
+    main = ChildMain(start, application, has_own_process=False)
+    try:
+        return await main.run()
+    finally:
+        await main.disconnect()  # The process does not exit with this thread.

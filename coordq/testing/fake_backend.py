@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextvars
 import copy
 import math
 import threading
@@ -13,28 +12,27 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pydantic_core import to_json
 
-from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.ids import child_id
 from coordq.base.json_fields import read_json
 from coordq.errors import Refused
-from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
+from coordq.work.journal.output.model import Chunk
+from coordq.work.journal.parsed import ParsedJournal
+from coordq.work.journal.saved_state import SavedState, read_saved_state
+from coordq.work.replay.context_protocols import SpawnRequest, SpawnWrite
+from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.identity import running_task
+from coordq.work.replay.spawn_calls import spawn_digest
 from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import RateLimited, Snooze
-from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
-from coordq.work.tasks.journal.parsed import ParsedJournal
-from coordq.work.tasks.journal.saved_state import SavedState, read_saved_state
-from coordq.work.tasks.output.model import Chunk
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.result_refs import ParentOutcome
 
-T = TypeVar("T")
 NOT_GIVEN: Final = object()
 POSTPONEMENTS_MAX: Final = 100
 """How many times a step may raise Snooze or RateLimited, so that a test cannot loop forever."""
@@ -140,21 +138,18 @@ class FakeBackend:
         pass
 
     async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
-        for chunk in page:
-            self._store_chunk(*chunk)
-
-    def _store_chunk(self, step: str, index: int, chunk: bytes) -> None:
-        earlier = self._chunks.get((step, index))
-        if earlier == chunk and not step:
-            return  # A replay has emitted the same chunk again.
-        if earlier is not None:
-            for emitter, number in list(self._chunks):
-                if emitter == step and number >= index:
-                    del self._chunks[emitter, number]
-            self.emitted[:] = map(read_json, self._chunks.values())
-        if chunk:
-            self._chunks[step, index] = chunk
-            self.emitted.append(read_json(chunk))
+        for step, index, chunk in page:
+            earlier = self._chunks.get((step, index))
+            if earlier == chunk and not step:
+                continue  # A replay has emitted the same chunk again.
+            if earlier is not None:
+                for emitter, number in list(self._chunks):
+                    if emitter == step and number >= index:
+                        del self._chunks[emitter, number]
+                self.emitted[:] = map(read_json, self._chunks.values())
+            if chunk:
+                self._chunks[step, index] = chunk
+                self.emitted.append(read_json(chunk))
 
     def stop(self, claim: Claim, reason: str, /) -> None:
         """Does nothing, since the task of a FakeContext is never cancelled."""
@@ -170,22 +165,10 @@ class FakeBackend:
             self.main_task.cancel()
             self.main_task = None
 
-    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    async def run_in_thread[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         # Use a plain thread instead of `asyncio.to_thread`. asyncio joins its threads at shutdown,
         # so the test would have to wait for a function that has already timed out.
-        outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
-        outcome.set_running_or_notify_cancel()
-
-        def call() -> None:
-            try:
-                outcome.set_result(fn(*args, **kwargs))
-            except StopIteration as error:  # An asyncio future cannot hold StopIteration.
-                outcome.set_exception(RuntimeError(f"The function raised {error!r}."))
-            except BaseException as error:  # noqa: BLE001 - the caller gets it
-                outcome.set_exception(error)
-
-        BackgroundTasks.start_thread(contextvars.copy_context().run, call)
-        return await asyncio.wrap_future(outcome)
+        return await call_in_own_thread(fn, *args, **kwargs)
 
     async def spawn(
         self, claim: Claim, label: WriteLabel, child: SpawnRequest, entry: Entry, /
@@ -231,14 +214,14 @@ class FakeBackend:
             return nullcontext(self.main_task.get_loop())
         return self._loop.running()
 
-    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+    def run_blocking[T](self, work: Coroutine[Any, Any, T], /) -> T:
         with self._running_loop() as loop:
             try:
                 return asyncio.run_coroutine_threadsafe(work, loop).result()
             except concurrent.futures.CancelledError:
                 raise asyncio.CancelledError from None
 
-    async def run_from_other_loop(self, work: Coroutine[Any, Any, T], /) -> T:
+    async def run_from_other_loop[T](self, work: Coroutine[Any, Any, T], /) -> T:
         with self._running_loop() as loop:
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 

@@ -18,21 +18,24 @@ from coordq.base.json_fields import read_json
 from coordq.base.signatures import read_signature
 from coordq.base.subprocesses import track_threads
 from coordq.errors import CoordqError
+from coordq.fleet.bus.publishing import PublishResult, describe_message
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.testing.inline_threads import is_loop_running
 from coordq.work.handlers import run_control
-from coordq.work.handlers.context import Context, sending_method, waiting_method
-from coordq.work.handlers.current import as_current
+from coordq.work.handlers.context import Context, waiting_method
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.message_body import plain_body
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
-from coordq.work.handlers.replay.run import DurableRun
-from coordq.work.handlers.replay.steps.steps import StepCall, Steps, set_temporarily
-from coordq.work.handlers.replay.waits.waits import Approval, Winner
+from coordq.work.handlers.message_origin import sending_method
+from coordq.work.handlers.repeats import Outgoing
+from coordq.work.journal.saved_state import SavedState
+from coordq.work.replay.current import as_current
+from coordq.work.replay.identity import running_task
+from coordq.work.replay.inspection.loop_watch import LoopWatch
+from coordq.work.replay.run import DurableRun
+from coordq.work.replay.steps.steps import StepCall, Steps, set_temporarily
+from coordq.work.replay.waits.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
-from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.progress import Progress
 
@@ -242,10 +245,7 @@ class FakeContext(Context[Any]):
         if not isinstance(reason, StepRetry):
             raise reason
         self._recorder.count_retry(reason.key, reason.error)
-        self._prepare_next_run()
-        return True
-
-    def _prepare_next_run(self) -> None:
+        # Prepare the next run.
         run_control.close(self)
         fence = self.fence + 1
         self._claim = replace(
@@ -260,6 +260,7 @@ class FakeContext(Context[Any]):
         self._signal_count = 0
         self._await_check = None
         self._over = False
+        return True
 
     @property
     def draining(self) -> bool:
@@ -294,8 +295,12 @@ class FakeContext(Context[Any]):
         content = plain_body(body), options.get("kind"), options.get("schema")
         position = key or self._checkpoints().next_message(str(topic), content, self._enclosing)
 
+        call = Outgoing(self, [] if key else [(topic, content)], describe_message)
+        is_repeat = not key and not call.positions
+
         async def record(_: object) -> None:
-            if (topic, position) not in self._message_ids:
+            call.complete([(position, 1)] * len(call.positions), PublishResult)
+            if not is_repeat and (topic, position) not in self._message_ids:
                 self._message_ids.add((topic, position))
                 self.published.append((topic, body))
 

@@ -18,6 +18,7 @@ from coordq._sync.client import Client
 from coordq.base import handler_state, inline, settings
 from coordq.client import AsyncClient
 from coordq.connection import connect
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.embedded.data_dir import temporary_url
 from coordq.engine.engine_base import EngineBase
@@ -94,6 +95,11 @@ def _start_over_in_fork() -> None:
 os.register_at_fork(after_in_child=_start_over_in_fork)
 
 
+def lift_unset_limits(client: Client) -> None:
+    """Lets the tasks of a private namespace run without the limits that the test has not set."""
+    client.engine.execute(0, "SADD", keys.lifted_limits(keys.root(client.namespace, 0)), "*")
+
+
 class InlineHooks:
     """Does the work of one InlineRunner. It connects only when a test needs Redis."""
 
@@ -157,6 +163,7 @@ class InlineHooks:
             if self._clients is None:
                 _keep_server_running()
                 client = connect(_private_url(), namespace=self.namespace)
+                lift_unset_limits(client)
                 engine = AsyncEngine(client.engine.address, redis_timeout_s=10, name="coordq")
                 engine.shards = client.engine.shards
                 self._clients = client, AsyncClient(engine)

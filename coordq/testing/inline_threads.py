@@ -14,29 +14,31 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from queue import Empty
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.worker.child.containment.thread_pool import PoolJob, ReservedThread, ThreadPool
 
-T = TypeVar("T")
 CallBlocking = Callable[[Callable[[], None]], Awaitable[None]]
 """A function through which async code runs a blocking call without stalling the event loop."""
-Work = Callable[["InlinePool"], Coroutine[Any, Any, T]]
+type Work[T] = Callable[[InlinePool], Coroutine[Any, Any, T]]
 
 
-def run_in_this_thread(work: Work[T]) -> T:
+def run_in_this_thread[T](work: Work[T]) -> T:
     """Runs `work` for a sync caller. Blocking calls run in the caller's thread."""
     if is_loop_running():
         return _run_beside_blocked_loop(work)
     if "django.db" in sys.modules:
         from asgiref.sync import async_to_sync
 
-        return async_to_sync(run_on_this_loop)(work)
+        from coordq.integrations.django.transactions import inside_callers_transactions
+
+        with inside_callers_transactions():
+            return async_to_sync(run_on_this_loop)(work)
     return _SharedThread().run(work)
 
 
-async def run_on_this_loop(work: Work[T]) -> T:
+async def run_on_this_loop[T](work: Work[T]) -> T:
     """Runs `work` for an async caller. Blocking calls use `to_thread` or `sync_to_async`."""
     if "django.db" not in sys.modules:
         return await work(InlinePool(asyncio.to_thread))
@@ -54,7 +56,7 @@ def is_loop_running() -> bool:
     return True
 
 
-def _run_beside_blocked_loop(work: Work[T]) -> T:
+def _run_beside_blocked_loop[T](work: Work[T]) -> T:
     """Runs `work` in a new thread, because a sync call is blocking the caller's event loop."""
     outcome: Future[T] = Future()
     # Give the new thread asgiref's current executor. `sync_to_async` then still runs Django ORM
@@ -80,7 +82,7 @@ class _SharedThread:
     def __init__(self) -> None:
         self._requests: list[Callable[[], None]] = []
 
-    def run(self, work: Work[T]) -> T:
+    def run[T](self, work: Work[T]) -> T:
         main: asyncio.Future[None] | None = None
         outcome: Future[T] = Future()
 
@@ -176,7 +178,7 @@ class InlinePool(ThreadPool):
                 return None
             return job
 
-    def wait_for(self, future: Future[T]) -> T:
+    def wait_for[T](self, future: Future[T]) -> T:
         """Waits for a future, and runs the pool's queued calls in the meantime.
 
         The pool has only one thread. So a sync handler that waits for a step must run that step

@@ -12,6 +12,7 @@ from coordq.base import clock
 from coordq.engine import keys
 from coordq.engine.call import PAGE
 from coordq.engine.codes import DUE
+from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.options.values import to_unix_ms
 
@@ -51,7 +52,8 @@ class Timers:
             is_sleep = prefix == DUE.WAIT_TIMEOUT and task_id in self.sleeping
             is_delay = is_sleep or prefix in {DELAY, DUE.LIMIT_ROOM}
             if is_delay or (with_timeouts and prefix == DUE.WAIT_TIMEOUT):
-                _move(engine, timers, by_ms=max(0, due_ms - _redis_ms(engine)))
+                now_ms = read_time(engine.execute(0, "TIME"))
+                _move(engine, timers, by_ms=max(0, due_ms - now_ms))
                 return True
         return False
 
@@ -78,11 +80,6 @@ def _ahead_of_redis_ms() -> int:
     return clock.now_ms() - clock.redis_now_ms()
 
 
-def _redis_ms(engine: Engine) -> int:
-    seconds, microseconds = engine.execute(0, "TIME")
-    return int(seconds) * 1000 + int(microseconds) // 1000
-
-
 def _split(member: str) -> tuple[str, str]:
     """Splits a timer into its prefix and the task ID or limiter that it applies to.
 
@@ -106,7 +103,7 @@ def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
     for member, due_ms in timers.items():
         scores_and_members += [due_ms - by_ms, member]
         prefix, limiter = _split(member)
-        if prefix == DUE.LIMIT_ROOM and due_ms - by_ms <= _redis_ms(engine):
+        if prefix == DUE.LIMIT_ROOM and due_ms - by_ms <= read_time(engine.execute(0, "TIME")):
             _refill_limit(engine, limiter)
     if timers:
         engine.execute(0, "ZADD", key, "XX", *scores_and_members)

@@ -24,10 +24,8 @@ from coordq.testing.inline_timers import Timers
 from coordq.work.claims.calls import routes_of
 from coordq.work.flows.large_results import store_result
 from coordq.work.handlers import default_client
-from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.agent_search import imported_agents
+from coordq.work.handlers.agent import Agent, imported_agents
 from coordq.work.handlers.handler import Handler
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import (
     Claim,
     ClaimLike,
@@ -42,13 +40,13 @@ from coordq.work.tasks.control_exceptions import WAIT_MIN_MS, Retry
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.values.blob_reference import VALUE_MAX
 from coordq.work.worker.child.claiming.late_options import LateOptions, declarations_of
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.running.end_hooks import notice_agents
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.running.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.child.startup.builtin_tasks import builtin
-from coordq.work.worker.dry_executor import in_this_process
 
 CLAIMANT: Final = "inline/0.0"
 """Without the name of a claim loop, so that its claims need no heartbeats."""
@@ -154,13 +152,9 @@ class InlineWorker:
         self._skips = 0
 
     async def __aenter__(self) -> Self:
-        values: list[tuple[Any, Any]] = [
-            (inline.is_running_tasks, True),
-            (default_client.worker_clients, self._provide_client),
-            (handler_state.task_namespace, self._engine.namespace),
-        ]
-        for variable, value in values:
-            self._cleanup.callback(variable.reset, variable.set(value))
+        self._cleanup.enter_context(inline.is_running_tasks.set(True))
+        self._cleanup.enter_context(default_client.worker_clients.set(self._provide_client))
+        self._cleanup.enter_context(handler_state.task_namespace.set(self._engine.namespace))
         self.activity.busy.add(self)
         return self
 
@@ -326,7 +320,7 @@ class InlineWorker:
         queue_names = await self._engine.execute(0, "SMEMBERS", keys.queues(root))
         for queue in map(bytes.decode, queue_names):
             index = keys.ready_index(root, queue)
-            if reply := await self._engine.execute(0, "ZRANGE", index, 0, -1, "WITHSCORES"):
+            if reply := await self._engine.execute_text(0, "ZRANGE", index, 0, -1, "WITHSCORES"):
                 ranks[queue] = float(reply[1])
                 routes.update(routes_of(reply[::2]))
         self._unknown_routes = {route for route in routes if self.agents.find(route) is None}
@@ -354,7 +348,7 @@ class InlineWorker:
         executor = self._executors.get(agent)
         if executor is None or executor.handlers.keys() != agent.handlers.keys():
             executor = self._executors[agent] = Executor(
-                {name: in_this_process(handler) for name, handler in agent.handlers.items()},
+                {name: handler.in_this_process() for name, handler in agent.handlers.items()},
                 reporter=self._reporter,
                 provider=self._provide_client,
                 threads=self.pool,

@@ -10,8 +10,8 @@ from coordq.base.durations import Duration, as_seconds
 from coordq.engine.redis_url import parse
 from coordq.errors import InvalidOption, Refused
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.tasks.journal.saved_journal import SavedJournal
+from coordq.work.journal.saved_journal import SavedJournal
+from coordq.work.replay.identity import running_task
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.replay_check import open_checker
 

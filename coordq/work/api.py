@@ -9,15 +9,16 @@ import logging
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
+from datetime import datetime
 from functools import partial
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack, overload
 from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
 from coordq.base.durations import Duration
 from coordq.base.handler_state import refuse_wait_in_task
-from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
+from coordq.base.ids import Id, as_id, created_ms, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import dry_run, keys
@@ -27,7 +28,6 @@ from coordq.engine.async_concurrency import per_loop
 from coordq.engine.codes import END_NOTICE
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait, with_ids
-from coordq.engine.schema import read_time
 from coordq.errors import (
     Conflict,
     CoordqError,
@@ -40,10 +40,11 @@ from coordq.errors import (
     UnrecognizedData,
     WaitTimeout,
 )
+from coordq.work.handlers.repeats import describe_task, outgoing, repeated_task
 from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
+from coordq.work.tasks.calls import claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
@@ -55,7 +56,6 @@ from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import (
     TaskTemplate,
-    current_tenant,
     merge_options,
     options_key,
     with_current_tenant,
@@ -63,51 +63,47 @@ from coordq.work.tasks.options.model import (
     with_tenant,
 )
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.prepared_task import PreparedTask
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, held_timeout, result_of
-from coordq.work.tasks.results.handler_waits import check_tenant_permit
+from coordq.work.tasks.results.handler_waits import check_tenant_permit, waiting_tenant
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
-from coordq.work.tasks.task_builder import (
-    EnqueueCalls,
-    Item,
-    TaskBuilder,
-    split_items,
-)
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.tasks.task_builder import EnqueueCalls, Item, TaskBuilder, split_items
+from coordq.work.values.payload import PAYLOAD_MAX
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.claims.api import AsyncClaimedTask
     from coordq.work.explain.deadlock import Deadlock
+    from coordq.work.journal.model import StepRecord
+    from coordq.work.journal.output.model import OutputItem
+    from coordq.work.journal.output.streams import AsyncOutputStreams
+    from coordq.work.journal.resume.model import ResumePreview, ResumeRecord
+    from coordq.work.journal.rewind.model import RewindPreview
+    from coordq.work.journal.saved_journal import SavedJournal
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
-    from coordq.work.tasks.journal.model import StepRecord
-    from coordq.work.tasks.journal.saved_journal import SavedJournal
     from coordq.work.tasks.listing.search import AsyncTaskSearch
     from coordq.work.tasks.options.typed import EnqueueOptionsDict
-    from coordq.work.tasks.output.model import OutputItem
-    from coordq.work.tasks.output.streams import AsyncOutputStreams
-    from coordq.work.tasks.resume.model import ResumePreview, ResumeRecord
-    from coordq.work.tasks.rewind.model import RewindPreview
 
-R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
 COUNT_MAX: Final = 5_000
 HELD_CHECK_S: Final = 0.5
-CANCEL_PASSES: Final = 3
+FURTHER_PASSES: Final = 3
 CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
 
 
-class AsyncTaskHandle(BaseHandle, Generic[R]):
+class AsyncTaskHandle[R](BaseHandle):
     """A reference to an enqueued task, used to wait for, inspect or cancel it."""
 
-    __slots__ = ("_tasks", "created", "id")
+    __slots__ = ("_is_repeat", "_tasks", "created", "id")
 
     def __init__(self, tasks: AsyncTasksAPI, enqueued: EnqueueResult) -> None:
         self._tasks = tasks
+        self._is_repeat = enqueued.is_repeat
         self.id = enqueued.id
         self.created = enqueued.created
         """False if another task already held the unique key. The handle refers to that task."""
@@ -234,36 +230,29 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     def _prepare(
         self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
-    ) -> tuple[TaskRequest, Callable[[], Any]]:
-        """Validates and serializes a call to a task function without sending it.
-
-        Returns the request and a function that enqueues the request later.
-        """
+    ) -> PreparedTask:
+        """Validates and serializes a call to a task function, for `_enqueue_prepared`."""
         if "depends_on" in options:
             options = with_parent_ids(options)
         with tracing.sending("enqueue", options.get("queue", "default"), name) as note:
             if "depends_on" in options:
-                request, send = self._prepare_after(name, args, options)
+                with features.loading:
+                    from coordq.work.flows.dependencies import prepare
+                request, delay_ms = prepare(self._builder, name, args, options)
             else:
-                request = self._builder.build(name, args, options)
-                send = partial(self._enqueue, request)
+                request, delay_ms = self._builder.build(name, args, options), 0
             blobs.check_size(self._engine.address, request.args, f"The arguments of task {name!r}")
             note([request])
-        return request, send
+        return PreparedTask(request, tuple(options.get("depends_on", ())), delay_ms)
 
-    def _prepare_after(
-        self, name: str, args: Mapping[str, Any], options: Mapping[str, Any]
-    ) -> tuple[TaskRequest, Callable[[], Any]]:
+    async def _enqueue_prepared(self, task: PreparedTask) -> EnqueueResult:
+        if not task.parents:
+            return await self._enqueue(task.request)
         with features.loading:
-            from coordq.work.flows.dependencies import enqueue_prepared, prepare
-        request, delay_ms = prepare(self._builder, name, args, options)
-
-        async def send() -> EnqueueResult:
-            parents = options["depends_on"]
-            (result,) = await enqueue_prepared(self._engine, [(request, delay_ms)], parents)
-            return result
-
-        return request, send
+            from coordq.work.flows.dependencies import enqueue_prepared
+        checked = [(task.request, task.delay_ms)]
+        (result,) = await enqueue_prepared(self._engine, checked, list(task.parents))
+        return result
 
     def _handle(self, enqueued: EnqueueResult) -> AsyncTaskHandle[Any]:
         return AsyncTaskHandle(self, enqueued)
@@ -277,9 +266,12 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await enqueue_after(self._engine, self._builder, items, options, hooks)
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        call = outgoing([request], describe_task)
+        if call and not call.positions:
+            repeat: EnqueueResult = call.complete([], repeated_task)[0]
+            return repeat
         # A dry run replays a handler without side effects, so skip the enqueue. This is not an
-        # error: a handler may enqueue a task outside a step, and then repeats that call in every
-        # replay.
+        # error: a handler may enqueue a task outside a step.
         if run := dry_run.current():
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
@@ -294,6 +286,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             # ID to repeat the call without creating a duplicate.
             raise with_ids(error, [request.id]) from None
         enqueue.check_duplicate(request, result)
+        if call:
+            call.complete([result], repeated_task)
         return result
 
     async def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
@@ -379,10 +373,13 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> builtins.list[EnqueueResult]:
         if dry_run.current():
             return [await self._enqueue(request) for request in requests]
+        if call := outgoing(requests, describe_task):
+            requests, on_reply = call.new(requests), call.renumbered(on_reply)
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = await blobs.store_args(self._engine, request)
-        return await operations.enqueue_in_batches(self._engine, requests, on_reply)
+        results = await operations.enqueue_in_batches(self._engine, requests, on_reply)
+        return call.complete(results, repeated_task) if call else results
 
     # -- Waiting for task results ------------------------------------------------------------------
 
@@ -413,7 +410,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         # A task that blocks on another task of its own tenant can deadlock on the tenant's
         # concurrency limit. Check for that before enqueuing, so that a rejected call creates no
         # task.
-        if own_tenant := current_tenant():
+        if own_tenant := waiting_tenant():
             tenant = with_tenant(resolved, own_tenant)["tenant"]
             await check_tenant_permit(self._engine, f"task {name!r}", tenant)
         is_special = "depends_on" in given or given.get("id") or name in features.RESULT_READERS
@@ -528,14 +525,14 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         task_id = queries.check_task_id(task_id)
         with features.loading:
-            from coordq.work.tasks.journal.api import get_steps
+            from coordq.work.journal.api import get_steps
 
         return await get_steps(self._engine, task_id, load_blobs=load_blobs)
 
     async def resumes(self, task_id: Id) -> builtins.list[ResumeRecord]:
         """Returns a record of each `resume` call for a task, oldest first. Raises TaskNotFound."""
         with features.loading:
-            from coordq.work.tasks.resume.api import get_resumes
+            from coordq.work.journal.resume.api import get_resumes
 
         return await get_resumes(self._engine, queries.check_task_id(task_id))
 
@@ -553,7 +550,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             CoordqError: Any error that `get` raises.
         """
         with features.loading:
-            from coordq.work.tasks.journal.export import export_journal
+            from coordq.work.journal.export import export_journal
 
         journal = await export_journal(self._engine, queries.check_task_id(task_id))
         return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
@@ -575,14 +572,14 @@ class AsyncTasksAPI(AsyncAPIBase):
             CoordqError: Any error that `get` raises.
         """
         with features.loading:
-            from coordq.work.tasks.workspaces.api import save_files
+            from coordq.work.journal.workspaces.api import save_files
 
         return await save_files(self._engine, queries.check_task_id(task_id), folder)
 
     async def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         with features.loading:
-            from coordq.work.tasks.journal.api import get_children
+            from coordq.work.journal.api import get_children
 
         return await get_children(self._engine, queries.check_task_id(task_id))
 
@@ -598,8 +595,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         task_id = queries.check_task_id(task_id)
         shard = shard_of(task_id)
         key = keys.log(keys.root(self._namespace, shard), task_id)
-        lines: builtins.list[bytes] = await self._engine.execute(shard, "LRANGE", key, 0, -1)
-        return [line.decode(errors="replace") for line in lines]
+        return builtins.list(await self._engine.execute_text(shard, "LRANGE", key, 0, -1))
 
     async def progress(self, task_id: Id) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
@@ -655,7 +651,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        from coordq.work.tasks.output.streams import AsyncOutputStreams
+        from coordq.work.journal.output.streams import AsyncOutputStreams
 
         task_id = queries.check_task_id(task_id)
         check_shards_exist([task_id], self._shards)
@@ -736,40 +732,54 @@ class AsyncTasksAPI(AsyncAPIBase):
         search = self._search(select(state, **filters))
         return TaskCount(len(await search.rows(max_scanned)), exact=search.is_exhausted)
 
+    async def unfinished_ids(
+        self, *, state: TaskState | str | None = None, **filters: Unpack[Filters]
+    ) -> builtins.list[str]:
+        """Returns the IDs of the unfinished tasks that match the filters of `list`.
+
+        Pass them to `cancel_many` once a person has confirmed their number. Tasks that run `on_end`
+        callbacks are left out unless you filter by their queue.
+        """
+        wanted = select(state, **filters)
+        asked_ms = created_ms(new_id())
+        spared = "" if wanted.queue == END_NOTICE.QUEUE else END_NOTICE.NAME
+        ids = dict.fromkeys(await self._search(wanted, ended=False).ids(except_name=spared))
+        # A pass can miss a task that moves between two indexes, as in a retry. With a filter by
+        # state, another pass would instead add the tasks that have only now entered that state.
+        for _ in range(0 if state else FURTHER_PASSES):
+            found = await self._search(wanted, ended=False).ids(except_name=spared)
+            missed = [one for one in found if one not in ids and created_ms(one) <= asked_ms]
+            if not missed:
+                break
+            ids |= dict.fromkeys(missed)
+        return builtins.list(ids)
+
     async def cancel_many(
         self,
-        *,
+        *ids: Id,
         state: TaskState | str | None = None,
         reason: str = "cancelled by request",
         force: bool = False,
         **filters: Unpack[Filters],
     ) -> int:
-        """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
+        """Cancels the given tasks, or those that `unfinished_ids` finds now, as `cancel` does.
 
+        A selected task is cancelled even if its state has changed since, unless it has ended.
         Returns the number of cancelled tasks, including running tasks whose workers were asked to
-        stop them. Tasks that are enqueued during the call may be missed. Tasks that run `on_end`
-        callbacks are skipped unless you filter by their queue. Raises InvalidOption if no filter is
-        given.
+        stop them. Raises InvalidOption unless either IDs or filters are given.
         """
-        wanted = select(state, **filters)
         reason = check_is_text("reason", reason)
-        if wanted == Selection():
-            raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
-        done: set[str] = set()
-        # Repeat the search, because a pass can miss a task that changes state during the scan.
-        for _ in range(CANCEL_PASSES):
-            search = self._search(wanted, ended=False)
-            before = len(done)
-            for row in await search.rows():
-                is_spared = row.name == END_NOTICE.NAME and wanted.queue != END_NOTICE.QUEUE
-                with suppress(TaskNotFound, UnrecognizedData):
-                    if row.id not in done and not is_spared:
-                        result = await self._cancel(row.id, reason, wanted.state, force=force)
-                        if result.requested or result.state is TaskState.CANCELLED:
-                            done.add(row.id)
-            if len(done) == before:
-                break
-        return len(done)
+        if bool(ids) == (select(state, **filters) != Selection()):
+            raise InvalidOption(
+                "Which tasks? Give either ids or a filter, such as a queue.", option="state"
+            )
+        given = builtins.list(dict.fromkeys(map(queries.check_task_id, ids)))
+        cancelled = 0
+        for task_id in given or await self.unfinished_ids(state=state, **filters):
+            with suppress(TaskNotFound, UnrecognizedData):
+                result = await self._cancel(task_id, reason, force=force)
+                cancelled += result.requested or result.state is TaskState.CANCELLED
+        return cancelled
 
     async def cancel(
         self, task_id: Id, *, reason: str = "cancelled by request", force: bool = False
@@ -791,12 +801,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         task_id = queries.check_task_id(task_id)
         return await self._cancel(task_id, check_is_text("reason", reason), force=force)
 
-    async def _cancel(
-        self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
-    ) -> Cancellation:
+    async def _cancel(self, task_id: str, reason: str, *, force: bool) -> Cancellation:
         with features.loading:
             from coordq.work.tasks.calls.maintenance import promote_due
-        first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
+        first_page = cancel_first_page(task_id, reason=reason, force=force)
         cancellation, more = await self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = await self._engine.run(promote_due(shard_of(task_id)))
@@ -810,7 +818,12 @@ class AsyncTasksAPI(AsyncAPIBase):
     # -- Purging results, and resuming, retrying and claiming tasks --------------------------------
 
     async def purge_results(
-        self, *, queue: str | None = None, name: str | None = None, older_than: Duration = 0
+        self,
+        *,
+        queue: str | None = None,
+        name: str | None = None,
+        older_than: Duration = 0,
+        until: datetime | float | None = None,
     ) -> int:
         """Deletes succeeded and cancelled tasks now, instead of after their `result_ttl`.
 
@@ -822,6 +835,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             queue: Only tasks of this queue.
             name: Only tasks of this name.
             older_than: Only tasks that ended at least this long ago, in seconds or as "1h".
+            until: Only tasks that ended before this time, as in `list`.
 
         Returns:
             How many tasks were deleted now.
@@ -835,17 +849,20 @@ class AsyncTasksAPI(AsyncAPIBase):
         queue = "" if queue is None else check_name("queue", queue)
         name = "" if name is None else check_name("task", name)
         age_ms = round(1000 * to_seconds("older_than", older_than))
-        deleted = 0
+        last_ms = select(until=until).until_ms - 1
+        calls = []
         for shard in range(self._shards):
-            before_ms = read_time(await self._engine.execute(shard, "TIME")) - age_ms
-            call = purge_results(shard, queue=queue, name=name, before_ms=before_ms)
+            before_ms = min(last_ms, await self._engine.now_ms(shard) - age_ms)
+            calls.append(purge_results(shard, queue=queue, name=name, before_ms=before_ms))
+        deleted = 0
+        for call in calls:
             deleted += await self._engine.run(call)
         return deleted
 
     async def preview_resume(self, task_id: Id) -> ResumePreview:
         """Returns the stored outcomes that `resume` would skip. Raises the same errors."""
         with features.loading:
-            from coordq.work.tasks.resume.api import plan_resume
+            from coordq.work.journal.resume.api import plan_resume
         details = await self._engine.run(get_task(task_id))
         return (await plan_resume(self._engine, details.task)).preview
 
@@ -872,7 +889,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             InvalidInput: `by` is not a string of at most 100 characters.
         """
         with features.loading:
-            from coordq.work.tasks.resume.api import resume
+            from coordq.work.journal.resume.api import resume
 
         task_id = queries.check_task_id(task_id)
         await resume(self._engine, task_id, by=by, digest=expected_digest)
@@ -881,7 +898,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def preview_retry(self, task_id: Id, *, from_step: str) -> RewindPreview:
         """Describes what `retry` would do with this `from_step`. Raises the same errors."""
         with features.loading:
-            from coordq.work.tasks.rewind.api import plan_rewind
+            from coordq.work.journal.rewind.api import plan_rewind
         return (await plan_rewind(self._client, as_id(task_id), from_step)).preview
 
     async def retry(
@@ -922,11 +939,11 @@ class AsyncTasksAPI(AsyncAPIBase):
                 does not name exactly one step.
         """
         with features.loading:
+            from coordq.work.journal.rewind.api import read_advice, rewind
             from coordq.work.tasks import budgets
             from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
             from coordq.work.tasks.dead_letters.requeue import read_option_changes, requeue_one
             from coordq.work.tasks.listing.search import read_specs
-            from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
         changes = {}
@@ -1106,12 +1123,14 @@ class AsyncTasksAPI(AsyncAPIBase):
             value: The value that the task receives.
             key: The approval to answer. "deploy#2" matches only the handler's second approval with
                 the key "deploy". By default, the currently pending approval is answered.
-            request: The `id` of the request from `approvals()` that the person has seen.
+            request: The `id` of the request from `approvals()` that the person has seen. It is
+                required from the task's second approval on, unless `key` is new in this task.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
             FlowNotFound: There is no such flow, or it has expired.
-            Conflict: The task has no pending approval, or none that matches `key` or `request`.
+            Conflict: The task has no pending approval, none matches `key` or `request`, or
+                `request` is required.
         """
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         with features.loading:
@@ -1144,30 +1163,17 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Args:
             value: JSON that the tasks receive.
-            ttl: Seconds for which the signal is kept for later waits. Kept signals are a queue:
-                each task receives each of them once, oldest first. Without a `ttl`, a signal that
-                no task waits for is lost, and a warning is logged. Pass 0 if that is what you want.
+            ttl: Seconds for which the signal is kept for the later waits of any task, or 0. By
+                default, a signal that wakes nobody is kept for a day, for the tasks that already
+                exist. Each task receives each kept signal once, oldest first.
 
         Raises:
-            Conflict: 1,000 signals of that name are kept already.
+            Conflict: With a `ttl`, 1,000 signals of that name are kept already.
+            RedisFull: Without a `ttl`, the signal woke nobody, and there is no room to keep it.
         """
-        nonce = new_id()
-        keep = 0 if ttl is None else ttl
-        woken = 0
-        for shard in range(self._shards):
-            call = approvals_and_signals.send_signal(shard, name, value, ttl=keep, nonce=nonce)
-            more = True
-            while more:
-                reply = await self._engine.run(call)
-                woken += reply.woken
-                more = reply.more
-        if ttl is None and not woken:
-            _log.warning(
-                "The signal %r is lost, because no task waits for it. Pass ttl= to keep it for "
-                "tasks that wait later.",
-                name,
-            )
-        return woken
+        with features.loading:
+            from coordq.work.tasks.signals import send_signal
+        return await send_signal(self._engine, name, value, ttl=ttl, nonce=new_id())
 
     async def signal_with_start(
         self, task: Item, name: str, value: Any = None, *, idempotency_key: str | None = None

@@ -19,22 +19,27 @@ Returns  the next cursor, followed by a row for each task:
 The script reads only the start of each record, so large results cost nothing. Tasks that are gone
 or unreadable are left out.
 ]]
-local HEAD_BYTES = 2000 -- enough for a task record's first line, queue and name
+--- @import load_head from tasks/lib/record
+
 local page = redis.call('ZSCAN', KEYS[1] .. 'a2a:tasks:' .. ARG.owner, ARG.cursor, 'COUNT', 100)
 local reply = { page[1] }
 for at = 1, #page[2], 2 do
   local id = string.sub(page[2][at], 1, LENGTH.ID)
   local context = string.sub(page[2][at], LENGTH.ID + 1)
-  local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, HEAD_BYTES)
-  local state, version =
-    string.match(type(status) == 'string' and status or '', '^([' .. STATES.ALL .. '])(%d+)')
-  if state then
-    local since = string.match(status, '^%w+ %d+ %d+ %d+ (%d+)') or '0'
-    local name = string.match(status, '\n%S+ (%S+)') or ''
-    local wait = state == STATE.SUSPENDED
+  local task = load_head(id)
+  if task then
+    local wait = task.state == STATE.SUSPENDED
       and redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    reply[#reply + 1] =
-      { id, name, context, state, version, since, type(wait) == 'string' and wait or '' }
+    local version = string.format('%d', task.version)
+    reply[#reply + 1] = {
+      id,
+      task.name,
+      context,
+      task.state,
+      version,
+      task.since,
+      type(wait) == 'string' and wait or '',
+    }
   end
 end
 return reply

@@ -17,7 +17,8 @@ The A2A server then enqueues the task with this ID. If it dies first, the list h
 a task, which a2a/list_tasks skips. Each call examines a few entries, and removes those whose task
 is gone.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local LIST_KEEP_MS = 30 * 86400000
 local EXAMINED = 4
 local list = KEYS[1] .. 'a2a:tasks:' .. ARG.owner

@@ -19,7 +19,8 @@ Returns  always 1
 
 Totals are kept only for the AGENTS_MAX most recently active agents.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local AGENTS_MAX = 10000
 local totals_key = KEYS[1] .. 'agent-totals'
 local updated_key = KEYS[1] .. 'agent-totals:updated'

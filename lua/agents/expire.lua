@@ -14,10 +14,14 @@ ARGV[3]  cursor    "" for the first call, then the cursor that the previous call
 
 Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
 ]]
---- @include lib/epoch
---- @include agents/lib/agents
---- @include lib/pages
---- @include lib/clock_gap
+--- @import now from lib/clock
+--- @import last_gap_ms from lib/clock_gap
+--- @import stale_epoch_error from lib/epoch
+--- @import scan_members from lib/pages
+--- @import spend_work, work_left from lib/work
+--- @import has_external_heartbeat, is_alive, is_online, load_agent from agents/lib/agents
+--- @import note_offline, remove_host, set_stand_in, stand_in_of from agents/lib/agents
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -35,7 +39,7 @@ end
 -- Removes the agents of dead workers, starting at the lexicographic bound `from`. Returns the bound
 -- at which to resume, or "" when finished.
 local function check_workers(from)
-  while work_left > 0 do
+  while work_left() > 0 do
     local pair =
       redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
     if not pair then return '' end

@@ -24,8 +24,9 @@ Returns  {cursor, now_ms, revision, all, records, stand_ins, external, offline, 
 If `live` is 0, `infos` and `totals` are false. If the registry is also unchanged, `external` and
 `offline` are false too. agents/lib/agents describes the records and the hashes.
 ]]
---- @include lib/clock
---- @include supervisor/lib/scan_fleet
+--- @import now from lib/clock
+--- @import scan_fleet from supervisor/lib/scan_fleet
+
 local since = tonumber(ARG.since)
 local moved_key = KEYS[1] .. 'agents:moved'
 local revision_digits = string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*')

@@ -11,7 +11,9 @@ Returns  the number of milliseconds for which the agent now counts as online, or
          0         the agent is not registered
          -1        the heartbeat was ignored, because the agent is registered as hosted by workers
 ]]
---- @include agents/lib/agents
+--- @import now from lib/clock
+--- @import has_external_heartbeat, load_agent, note_online from agents/lib/agents
+
 local name = ARG.name
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.

@@ -18,8 +18,9 @@ Returns  one of:
          at that URL instead.
 ]]
 --- @once
---- @include agents/lib/agents
---- @include supervisor/lib/election_mode
+--- @import load_agent, set_override from agents/lib/agents
+--- @import wrong_store_error from supervisor/lib/election_mode
+
 local refused = wrong_store_error('')
 if refused then return refused end
 -- This write comes first so that the script fails before any change if Redis is out of memory.

@@ -20,7 +20,10 @@ Returns  {"ok", the agent's version}, or one of these rejections:
 If the profile is unchanged, `expected` is ignored, so that a retried call succeeds.
 ]]
 --- @once
---- @include agents/lib/agents
+--- @import now from lib/clock
+--- @import count_hosts, has_external_heartbeat, has_room_for, load_agent from agents/lib/agents
+--- @import note_online, set_profile from agents/lib/agents
+
 local name = ARG.name
 local profile = ARG.profile
 local expected = ARG.expected

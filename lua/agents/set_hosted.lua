@@ -17,7 +17,10 @@ Returns  {cursor, {count}}, where `count` is the number of new or changed agents
 When two workers describe an agent differently, the last call wins: this happens while a new
 version of the agent is rolled out.
 ]]
---- @include agents/lib/agents
+--- @import spend_work, work_left from lib/work
+--- @import has_room_for, is_online, load_agent, note_online, paired_with from agents/lib/agents
+--- @import remove_host, set_profile from agents/lib/agents
+
 local from = tonumber(table.remove(ARGV))
 local worker = ARG.worker
 local names = {}
@@ -32,7 +35,7 @@ end
 if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
 for i = from or ARG_INDEX.agents, #ARGV, 2 do
-  if work_left <= 0 then return { tostring(i), { changed } } end
+  if work_left() <= 0 then return { tostring(i), { changed } } end
   local name, profile = ARGV[i], ARGV[i + 1]
   spend_work(15 + #profile / WORK.BYTES_PER_UNIT)
   local known = redis.call('HEXISTS', KEYS[1] .. 'agents', name)
@@ -48,7 +51,7 @@ for i = from or ARG_INDEX.agents, #ARGV, 2 do
   end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
-  if work_left <= 0 then return { tostring(#ARGV + 1), { changed } } end
+  if work_left() <= 0 then return { tostring(#ARGV + 1), { changed } } end
   if not is_hosted[name] then remove_host(worker, name) end
 end
 return { '', { changed } }

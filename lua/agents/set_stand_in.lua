@@ -14,7 +14,8 @@ Returns  ok         success, even if nothing changed
          circle     `name` already stands in for `by`, directly or indirectly
 ]]
 --- @once
---- @include agents/lib/agents
+--- @import end_stand_in, set_stand_in from agents/lib/agents
+
 local name = ARG.name
 local by = ARG.by
 local who = ARG.who

@@ -16,8 +16,11 @@ Returns  one of:
          an operator's overrides for the agent. Remove the overrides first.
 ]]
 --- @once
---- @include agents/lib/agents
---- @include supervisor/lib/election_mode
+--- @import add_leader_event from lib/leader_event
+--- @import count_hosts, end_stand_in, load_agent, note_changed from agents/lib/agents
+--- @import note_offline, paired_with, remove_pair from agents/lib/agents
+--- @import wrong_store_error from supervisor/lib/election_mode
+
 local name = ARG.name
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.

@@ -7,7 +7,8 @@ ARGV[1]  name      the blob name
 
 Returns  always 1
 ]]
---- @include blobs/lib/adopt
+--- @import owner_of_blob, uncount_blob from blobs/lib/adopt
+
 local id = owner_of_blob(ARG.name)
 local was_tracked = redis.call('ZREM', KEYS[1] .. 'blobs', ARG.name) == 1
 redis.call('HDEL', KEYS[1] .. 'blob-holds', ARG.name)

@@ -8,10 +8,7 @@ ARGV[1]  retention_ms  the retention period; with 0, blobs are not kept once the
 Returns  always 1
 ]]
 --- @once
-local key = KEYS[1] .. 'blob-retention'
-if ARG.retention_ms == '0' then
-  redis.call('DEL', key)
-else
-  redis.call('SET', key, ARG.retention_ms)
-end
+-- This no-op write lets the script run at maxmemory, since Redis then allows its later writes.
+redis.call('PERSIST', KEYS[1] .. 'lease')
+redis.call('SET', KEYS[1] .. 'blob-retention', ARG.retention_ms)
 return 1

@@ -10,9 +10,9 @@ record. When a task restarts with continue_as_new, the blobs from before the res
 unused.
 
 STRING blob-retention is the number of extra milliseconds to keep unused blobs, so that tasks
-restored from a backup still find them. It does not apply if a user deleted the task
-(blobs/lib/purge). The period starts at the first check that finds the blob unused, because the task
-may have lived long after the previous check.
+restored from a backup still find them. The default is BLOB.RETENTION_MS. It does not apply if a
+user deleted the task (blobs/lib/purge). The period starts at the first check that finds the blob
+unused, because the task may have lived long after the previous check.
 
 HASH blob-holds maps each blob name to the time until which the blob must be kept. During the
 retention period, the value is "0 <unused_since_ms>" instead.
@@ -23,9 +23,10 @@ ARGV[1]  limit     the maximum number of blobs to check
 
 Returns  {the number of blobs checked, the names of the blobs to delete}
 ]]
---- @include blobs/lib/adopt
---- @include lib/clock
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import owner_of_blob from blobs/lib/adopt
+--- @import has_flag, load_record from tasks/lib/record
+
 local CHECK_MS = 30000
 -- How often to recheck an unused blob during its retention period, in case the period was
 -- shortened. The interval is long because there can be many such blobs.
@@ -35,7 +36,7 @@ local index = KEYS[1] .. 'blobs'
 local holds = KEYS[1] .. 'blob-holds'
 local due = redis.call('ZRANGEBYSCORE', index, '-inf', now, 'LIMIT', 0, ARG.limit)
 if #due == 0 then return { 0, {} } end
-local retention_ms = tonumber(redis.pcall('GET', KEYS[1] .. 'blob-retention')) or 0
+local retention_ms = tonumber(redis.pcall('GET', KEYS[1] .. 'blob-retention')) or BLOB.RETENTION_MS
 local unused = {}
 
 -- Returns whether an unused blob must still be kept, because it was in use recently or its

@@ -8,8 +8,9 @@ ARGV[2]  hold_ms   how long to keep the blob if its task does not exist yet
 
 Returns  always 1
 ]]
---- @include lib/reserve
---- @include lib/clock
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+
 local FIRST_CHECK_MS = 10000
 local KEEP_MS = 60000
 local id = string.sub(ARG.name, 1, LENGTH.ID)

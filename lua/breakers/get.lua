@@ -20,7 +20,8 @@ Returns  {cursor, rows}, with this row for each breaker:
          own       1 if the breaker has custom thresholds, or 0 if it uses the defaults
          breakers/lib/breaker describes the other fields.
 ]]
---- @include breakers/lib/breaker
+--- @import THRESHOLDS, load_breaker from breakers/lib/breaker
+
 local SUBJECTS_MAX = 1000
 local PAGE = 50
 local cursor = table.remove(ARGV)

@@ -13,7 +13,8 @@ ARGV[4]  why       a single-line explanation
 Returns  1 if anything changed, otherwise 0
 ]]
 --- @once
---- @include breakers/lib/breaker
+--- @import load_breaker from breakers/lib/breaker
+
 local what = ARG.what
 local breaker = load_breaker(ARG.subject)
 local why = ARG.why ~= '' and ': ' .. ARG.why or ''

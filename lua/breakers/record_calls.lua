@@ -24,7 +24,9 @@ Returns  {state, forced, wait_ms, allowed, token}
          allowed   1 if the breaker is closed or a trial call was granted, otherwise 0
          token     the token of the granted trial call, or "" if none was granted
 ]]
---- @include breakers/lib/breaker
+--- @import now from lib/clock
+--- @import load_breaker from breakers/lib/breaker
+
 local ASK_AGAIN_MS = 1000
 local subject = ARG.subject
 local nonce = ARG.nonce

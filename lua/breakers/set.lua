@@ -13,7 +13,8 @@ Returns  1 if anything changed, otherwise 0
 The window's counters are cleared, because its length may have changed. The breaker keeps its state.
 ]]
 --- @once
---- @include breakers/lib/breaker
+--- @import TENTHS, THRESHOLDS, load_breaker from breakers/lib/breaker
+
 local breaker = load_breaker(ARG.subject)
 local next_stored = string.gmatch(breaker.set or THRESHOLDS, '%S+')
 local merged = string.gsub(ARG.text, '%S+', function(given)

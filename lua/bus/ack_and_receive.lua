@@ -63,35 +63,30 @@ a handler has the message.
 
 coordq/fleet/bus/calls/receive.py builds the arguments and parses the reply by position.
 ]]
+--- @import now, now_text from lib/clock
+--- @import set_work_left, spend_work, work_left from lib/work
+--- @import release_messages, stream_key from bus/lib/acknowledge
+--- @import continue_announcement from bus/lib/announcement
+--- @import is_session, parse_numbers, size_of, write_channels from bus/lib/channel
+--- @import read_events from bus/lib/event_messages
+--- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
+--- @import write_counters from bus/lib/group
+--- @import add_expiring_marker from bus/lib/listener_delivery
+--- @import read_unread from bus/lib/read_unread
+--- @import refresh, routes_with_messages from bus/lib/receiver
+--- @import read_deferred, redeliver_due, release_previous, repeat_reply from bus/lib/redelivery
+--- @import return_message from bus/lib/redelivery
+--- @import select_groups from bus/lib/select_groups
+
 -- Redis allows this write even when out of memory, and then allows the script's later writes too.
 -- Acknowledgements must get through, because they free memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include bus/lib/receiver
---- @include bus/lib/read_unread
-
--- Few calls need the following libraries, so their functions are only created on demand.
-local redelivery
-
-local function get_redelivery()
-  if redelivery then return redelivery end
-  --- @include bus/lib/redelivery
-  redelivery = {
-    redeliver_due = redeliver_due,
-    read_deferred = read_deferred,
-    release_previous = release_previous,
-    return_message = return_message,
-    repeat_reply = repeat_reply,
-  }
-  return redelivery
-end
 
 local function receive_events(...)
-  --- @include bus/lib/event_messages
   return read_events(...)
 end
 
 local function select_urgent_groups(...)
-  --- @include bus/lib/select_groups
   return select_groups(...)
 end
 
@@ -154,7 +149,7 @@ local function settle_all(receiver, cursor)
       spend_work(0.7 * amount)
     else
       local attempts = parse_numbers(numbers)
-      while done < amount and work_left > 0 do
+      while done < amount and work_left() > 0 do
         local id = ARGV[ids_at + done]
         local attempt = attempts[done + 1] or 0
         if are_turns then id = entry_of_turn(stream, id) end
@@ -162,7 +157,7 @@ local function settle_all(receiver, cursor)
           -- A session keeps its turns after they are acknowledged, so no bytes are freed.
           acknowledge(group, stream, { id }, '0')
         elseif id then
-          get_redelivery().return_message(receiver, kind, group, stream, detail, id, attempt)
+          return_message(receiver, kind, group, stream, detail, id, attempt)
         end
         done = done + 1
         spend_work(8)
@@ -172,7 +167,7 @@ local function settle_all(receiver, cursor)
       at = ids_at + amount
       done = 0
     end
-    if work_left <= 0 then return at .. ' ' .. done end
+    if work_left() <= 0 then return at .. ' ' .. done end
   end
   return ''
 end
@@ -214,7 +209,7 @@ local function record_heartbeat(receiver, inboxes)
   if is_new or receiver.joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
     for _, inbox in ipairs(inboxes) do
-      get_redelivery().release_previous(receiver, inbox.name)
+      release_previous(receiver, inbox.name)
     end
   end
   if receiver.prefetches and receiver.room == 0 and inboxes[1] then
@@ -234,7 +229,7 @@ local function receive_from(receiver, inbox, deliver, ...)
   receiver.room = offered
   deliver(receiver, inbox.name, inbox.settings, ...)
   local taken = offered - receiver.room
-  receiver.room = work_left > 0 and total_room - taken or 0
+  receiver.room = work_left() > 0 and total_room - taken or 0
   inbox.room = inbox.room - taken
   inbox.stale = true
 end
@@ -243,9 +238,7 @@ end
 -- scores, see LANE_RANK. Messages that were set aside for a specific listener come first, because
 -- they are older than the unread messages.
 local function receive_lane(receiver, inbox, lane, lane_end)
-  if inbox.routes then
-    receive_from(receiver, inbox, get_redelivery().read_deferred, lane_end, inbox.routes)
-  end
+  if inbox.routes then receive_from(receiver, inbox, read_deferred, lane_end, inbox.routes) end
   if inbox.stale then refresh(inbox) end
   if not inbox.head then return end
   local head_rank = LANE_RANK[string.sub(inbox.head, 1, 1)] or 0
@@ -261,7 +254,7 @@ local function receive_by_priority(receiver, inboxes)
   end
   for _, inbox in ipairs(inboxes) do
     if inbox.due and inbox.due <= now then
-      receive_from(receiver, inbox, get_redelivery().redeliver_due, inbox.route_limits)
+      receive_from(receiver, inbox, redeliver_due, inbox.route_limits)
     end
   end
   for _, inbox in ipairs(inboxes) do
@@ -282,10 +275,9 @@ local function receive_all(receiver, inboxes, has_many_groups)
   local more = false
   local announcements = receiver.room > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements')
   if announcements and #announcements > 0 then
-    --- @include bus/lib/announcement
     local is_done = continue_announcement(announcements[1])
     more = not is_done or #announcements > 1 or has_many_groups
-    set_work_left(math.max(work_left, 100)) -- Keep some budget for this consumer's messages.
+    set_work_left(math.max(work_left(), 100)) -- Keep some budget for this consumer's messages.
   end
   local busy = {}
   for _, inbox in ipairs(inboxes) do
@@ -319,7 +311,7 @@ end
 -- Builds the script's result. `due` and `more` describe the groups that this call did not read:
 -- when their next redelivery is due, and whether they may have messages now.
 local function make_reply(receiver, inboxes, missing, due, more)
-  if work_left <= 0 then more = true end
+  if work_left() <= 0 then more = true end
   for _, inbox in ipairs(inboxes) do
     if inbox.stale then refresh(inbox) end
     if pass_on_rest(receiver, inbox) then more = true end
@@ -352,7 +344,7 @@ local receiver = {
 -- same messages again, and do not apply its acknowledgements twice.
 local receipts = redis.call('GET', KEYS[1] .. 'bus:last-receive:' .. ARG.consumer)
 if receipts and string.match(receipts, '^[^\n]+') == ARG.nonce then
-  get_redelivery().repeat_reply(receiver, receipts)
+  repeat_reply(receiver, receipts)
   if has_many_groups then return make_reply(receiver, {}, {}, nil, true) end
   local inboxes, missing = open_inboxes(receiver, group_names)
   return make_reply(receiver, inboxes, missing, nil, receiver.is_worker)
@@ -373,7 +365,7 @@ if has_many_groups and is_selecting then
     receiver.joins or not redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', ARG.consumer)
   then
     on_join = function(group)
-      get_redelivery().release_previous(receiver, group)
+      release_previous(receiver, group)
     end
   end
   cursor, selection = select_urgent_groups(group_names, limits, cursor, GROUPS_MAX, on_join)

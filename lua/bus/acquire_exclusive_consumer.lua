@@ -18,11 +18,12 @@ Returns  {holder, status, ...}
 The reservation is advisory: it only excludes other callers of this script. Subscriptions with
 causal order use it, because they must be the only consumer of their group.
 ]]
+--- @import now from lib/clock
+--- @import stream_key from bus/lib/acknowledge
+--- @import find_holder from bus/lib/pending_entry
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
---- @include bus/lib/acknowledge
---- @include bus/lib/pending_entry
 local group = ARG.group
 local consumer = ARG.consumer
 local lease_ms = tonumber(ARG.lease_ms)
@@ -69,20 +70,15 @@ end
 local held_elsewhere, holds_too_many
 
 local function status_of(channel)
-  local HAS_ALL = 0
-  -- Must match UNREAD in coordq/fleet/bus/calls/consumer_group.py.
-  local HAS_UNREAD = 1
-  -- Must match LATER in coordq/fleet/bus/calls/consumer_group.py.
-  local COMES_LATER = 2
   local streams = { LANE.CRITICAL .. channel, LANE.NORMAL .. channel, LANE.LOW .. channel }
   local critical, normal, low =
     unpack(redis.call('ZMSCORE', KEYS[1] .. 'bus:unread-index:' .. group, unpack(streams)))
-  if announced[channel] or critical or normal or low then return HAS_UNREAD end
+  if announced[channel] or critical or normal or low then return BUS.HAS_UNREAD end
   if not held_elsewhere then
     held_elsewhere, holds_too_many = find_held_elsewhere()
   end
-  if holds_too_many or held_elsewhere[channel] then return COMES_LATER end
-  return HAS_ALL
+  if holds_too_many or held_elsewhere[channel] then return BUS.COMES_LATER end
+  return BUS.HAS_ALL
 end
 
 local reply = { '' }

@@ -17,29 +17,35 @@ Returns  {cursor, dropped, entries, consumers, forgotten}
          forgotten  how many channels were deleted, because they were empty for ten minutes or
                     have no groups
 
-An ephemeral group is removed after a minute without a live consumer. Any other group is removed
-once its messages have waited for abandon_ms without a live consumer. A consumer is alive for a
-minute after its last call. A dead consumer's messages are redelivered immediately, and the consumer
-is removed once it holds none. An empty mailbox that was created only for sessions (see
-bus/subscribe) is removed 30 days after its last session.
+An ephemeral group is removed after a minute without a live consumer. Any other group is *abandoned*
+once its messages have waited for abandon_ms without a live consumer. By default it stays
+subscribed, and gets the field `abandoned` for bus/lib/drop_inactive_groups. Otherwise it is
+removed, and its messages become dead letters.
+
+A consumer is alive for a minute after its last call. A dead consumer's messages are redelivered
+immediately, and the consumer is removed once it holds none. An empty mailbox that was created only
+for sessions (see bus/subscribe) is removed 30 days after its last session.
 ]]
+--- @import now, now_text from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import add_leader_event from lib/leader_event
+--- @import read_cursor, scan_members from lib/pages
+--- @import set_work_left, spend_work, work_left from lib/work
+--- @import count_entries, load_channel, write_channels from bus/lib/channel
+--- @import detach_group from bus/lib/detach_group
+--- @import add_markers, get_group_settings, mark_unread, write_counters from bus/lib/group
+--- @import has_live_member from bus/lib/has_live_member
+--- @import is_retired from bus/lib/is_retired
+--- @import update_channel_groups from bus/lib/match_groups
+--- @import remove_group from bus/lib/remove_group
+--- @import get_explicit_settings from bus/lib/save_group
+--- @import last_stall_ms from durability/lib/last_stall
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/epoch
---- @include lib/leader_event
---- @include lib/pages
---- @include bus/lib/channel
---- @include bus/lib/group
---- @include bus/lib/match_groups
---- @include bus/lib/remove_group
---- @include bus/lib/detach_group
---- @include bus/lib/has_live_member
---- @include durability/lib/last_stall
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
--- Must match CONSUMER_SILENT_MS in coordq/interfaces/checks/bus_checks.py.
-local CONSUMER_MS = 60000
 local EPHEMERAL_MS = 60000
 local SESSION_MAILBOX_MS = 30 * 86400000
 local FORGET_MS = 600000
@@ -57,7 +63,7 @@ local state = read_cursor(string.match(ARG.cursor, '{.*'))
 local function is_alive(consumer)
   last_calls[consumer] = last_calls[consumer]
     or tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
-  return now - math.max(last_calls[consumer], last_stall_ms()) <= CONSUMER_MS
+  return now - math.max(last_calls[consumer], last_stall_ms()) <= BUS.CONSUMER_SILENT_MS
 end
 
 -- Returns whether a group has a live consumer, and unregisters its dead consumers.
@@ -89,7 +95,18 @@ local function is_unused_session_mailbox(group, counters_key)
   return now - needed_ms > SESSION_MAILBOX_MS
 end
 
--- Removes a group that has had no live consumer for too long.
+-- A removed group would miss all later messages. So remove it only if the user has asked for that or
+-- has deleted its listener, or if it is a mailbox that exists only for sessions.
+local function abandon(group, counters_key)
+  local ABANDON_AT = 5
+  local is_for_sessions = redis.call('HEXISTS', counters_key, 'session_at') == 1
+  if is_for_sessions or get_explicit_settings(group)[ABANDON_AT] or is_retired(group) then
+    return remove_group(group, 'abandoned')
+  end
+  redis.call('HSET', counters_key, 'abandoned', '1')
+end
+
+-- Removes or marks a group that has had no live consumer for too long.
 local function check_group(group)
   local settings = get_group_settings(group)
   if not settings then return end
@@ -105,10 +122,11 @@ local function check_group(group)
     remove_group(group, 'unused')
   elseif not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
     redis.call('HSET', counters_key, 'seen', now_text)
+    redis.call('HDEL', counters_key, 'abandoned')
   elseif settings.ephemeral then
     if now - seen_ms > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
   elseif settings.abandon > 0 and now - seen_ms > settings.abandon then
-    remove_group(group, 'abandoned')
+    abandon(group, counters_key)
   end
 end
 
@@ -187,20 +205,20 @@ local function clean_up_channel(name, progress)
   if not used_ms then return end
   local LEAST = 50
   local size = redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if work_left < size and not is_first then return true end
+  if work_left() < size and not is_first then return true end
   local channel = load_channel(name)
   local active_groups = 0
   local groups = update_channel_groups(channel, version)
   if not groups then return true end
   -- Always leave some work budget, so that each call makes progress even with many groups.
-  set_work_left(math.max(is_first and LEAST or 0, work_left - size / 6))
+  set_work_left(math.max(is_first and LEAST or 0, work_left() - size / 6))
   is_first = false
   for group, status in pairs(groups) do
     if status == MEMBERSHIP.ACTIVE then active_groups = active_groups + 1 end
     if status == MEMBERSHIP.LEAVING then
       if not detach_group(channel, group, drops) then return true end
     elseif active_groups > (progress.checked or 0) then
-      if work_left <= 0 then return true end
+      if work_left() <= 0 then return true end
       check_streams(channel, group)
       progress.checked = active_groups
     end
@@ -228,7 +246,7 @@ local function finish_removals(removed_groups)
     local group = removed_groups[i]
     local why = string.match(removed_groups[i + 1], '^(%S+) walked$')
     if why then
-      if work_left <= 0 then return BUS_CLEANUP.END end
+      if work_left() <= 0 then return BUS_CLEANUP.END end
       spend_work(10)
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       local leader_epoch = ARG.epoch ~= '' and ARG.epoch or '0'
@@ -250,7 +268,7 @@ local function finish_removals(removed_groups)
       redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)
     end
   end
-  if now - last_stall_ms() <= CONSUMER_MS then return '' end
+  if now - last_stall_ms() <= BUS.CONSUMER_SILENT_MS then return '' end
   local cutoff = string.format('%.0f', now - FORGET_MS)
   redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'bus:consumer-heartbeats', '-inf', cutoff)
   return ''

@@ -14,9 +14,10 @@ Returns  always 1
 STRING bus:consumer-extended:<consumer> stores the time of the call and `hold_ms`.
 bus/ack_and_receive reads it before it takes a message away from that consumer.
 ]]
+--- @import now_text from lib/clock
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
 redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', now_text, ARG.consumer)
 local key = KEYS[1] .. 'bus:consumer-extended:' .. ARG.consumer
 redis.call('SET', key, now_text .. ' ' .. ARG.hold_ms, 'PX', ARG.keep_ms)

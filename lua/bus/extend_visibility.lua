@@ -14,11 +14,13 @@ Returns  the messages that the consumer no longer holds, each as "<group> <strea
 
 Each call also counts as a heartbeat, so an idle consumer calls this script without batches.
 ]]
+--- @import now, now_text from lib/clock
+--- @import stream_key from bus/lib/acknowledge
+--- @import get_group_settings from bus/lib/group
+--- @import find_holder from bus/lib/pending_entry
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
---- @include bus/lib/acknowledge
---- @include bus/lib/pending_entry
 local consumer = ARG.consumer
 local lost = {}
 local at = ARG_INDEX.batches

@@ -15,8 +15,9 @@ ZSET bus:room-waits:<source> scores each target by the time at which a listener 
 A waiting listener calls this script at least every two seconds, and its record is valid for five
 seconds. At most 200 waits are read.
 ]]
---- @include lib/reserve
---- @include lib/clock
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now, now_text from lib/clock
+
 local FRESH_MS = 5000
 local reads_left = 200
 local prefix = KEYS[1] .. 'bus:room-waits:'

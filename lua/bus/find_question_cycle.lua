@@ -23,10 +23,9 @@ The search only considers waits that are older than the caller's, and were confi
 caller began waiting. A wait that has ended, or whose process was killed, therefore needs no
 removal. At most 200 waits are read.
 ]]
---- @include lib/reserve
---- @include lib/clock
--- Must match FRESH_MS in coordq/work/explain/wait_graph.py.
-local FRESH_MS = 3000
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now, now_text from lib/clock
+
 local KEPT_MS = 10000
 local reads_left = 200
 local prefix = KEYS[1] .. 'bus:question-waits:'
@@ -39,7 +38,8 @@ for at = ARG_INDEX.held, #ARGV do
 end
 if ARG.since_ms == '0' then return { now_text, {} } end
 local mine = cjson.decode(ARGV[ARG_INDEX.held])
-local fresh_from = string.format('%.0f', math.max(tonumber(ARG.since_ms), now - FRESH_MS))
+local fresh_from =
+  string.format('%.0f', math.max(tonumber(ARG.since_ms), now - TASKS.FRESH_WAIT_MS))
 local waits = { mine }
 local stuck = { [mine.id] = true }
 local holders = {}

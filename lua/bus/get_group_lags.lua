@@ -15,10 +15,12 @@ Returns  {cursor, {{group, channel, lag, age_ms}, ...}}
 A channel may have several rows for a group, one for each priority. Each has the lag of the whole
 channel, and the age for that priority. A group without a lag has no row.
 ]]
---- @include lib/clock
---- @include lib/pages
---- @include bus/lib/group
---- @include bus/lib/lag
+--- @import now from lib/clock
+--- @import read_cursor, scan_members from lib/pages
+--- @import is_session from bus/lib/channel
+--- @import get_group_settings from bus/lib/group
+--- @import channel_lag, event_lag, session_lag from bus/lib/lag
+
 local state = read_cursor(ARG.cursor)
 local rows = {}
 

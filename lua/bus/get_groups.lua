@@ -14,7 +14,9 @@ Returns  {cursor, {{group, settings, streams, held, counters, consumers}, ...}}
          counters   the group's counters, as {name, value, ...}
          consumers  each consumer and the time of its last heartbeat, as {name, seen_ms, ...}
 ]]
---- @include lib/pages
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work from lib/work
+
 local state = read_cursor(ARG.cursor)
 local groups = {}
 

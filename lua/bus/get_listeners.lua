@@ -15,8 +15,8 @@ Returns  a list with one string per version, which contains its settings and lis
 The caller is itself a live worker. So if no version looks live, the leases must have expired during
 a Redis outage. In that case, every version whose workers have not explicitly left is returned.
 ]]
---- @include lib/clock
---- @include bus/lib/group_versions
+--- @import has_listeners, read_versions from bus/lib/group_versions
+
 local live, silent, restarting = {}, {}, {}
 for _, version in ipairs(read_versions(ARG.group)) do
   if has_listeners(version.text) then

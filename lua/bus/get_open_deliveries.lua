@@ -12,10 +12,12 @@ Returns  a flat list with three values for each group that has not acknowledged 
          consumer    the consumer that holds the message, or "" if none does
          deliveries  how many times the message has been delivered to the group
 ]]
---- @include bus/lib/group
---- @include bus/lib/listener_delivery
---- @include bus/lib/unread_groups
---- @include bus/lib/pending_entry
+--- @import now from lib/clock
+--- @import get_group_settings from bus/lib/group
+--- @import extended_until from bus/lib/listener_delivery
+--- @import find_holder from bus/lib/pending_entry
+--- @import unread_groups from bus/lib/unread_groups
+
 local key = KEYS[1] .. 'bus:s:' .. ARG.stream
 local id = ARG.entry
 local reply = {}

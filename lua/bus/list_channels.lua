@@ -23,10 +23,11 @@ Returns  {cursor, rows}, with this row for each channel:
 messages that were published and removed. `max_entries` and `max_bytes` are the capacity that the
 next publish will apply, even if the channel still caches an older setting.
 ]]
---- @include lib/clock
---- @include bus/lib/channel
---- @include bus/lib/done_counters
---- @include bus/lib/find_patterns
+--- @import spend_work, work_left from lib/work
+--- @import is_full, load_channel from bus/lib/channel
+--- @import read_lags from bus/lib/done_counters
+--- @import capacity_of from bus/lib/find_patterns
+
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 
 local function lags_of(channel, groups)
@@ -85,7 +86,7 @@ for at, name in string.gmatch(names, '()([^ ]+)') do
   -- Leave the channel to the next call if it has too many groups for the remaining work budget. The
   -- first channel is exempt, so that each call makes progress.
   local group_count = redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if work_left <= 0 or (#views > 0 and group_count > work_left) then
+  if work_left() <= 0 or (#views > 0 and group_count > work_left()) then
     return { string.sub(names, at), views }
   end
   local used = redis.call('ZSCORE', key, name)

@@ -12,6 +12,7 @@ ARGV[3]  cursor    "" for the first call, then the cursor that the previous call
 Returns  {cursor, entries}. Each entry is one dead letter, as {id, {field, value, ...}}. DEAD_FIELD
          lists the fields.
 ]]
---- @include lib/pages
+--- @import read_entries from lib/pages
+
 local from = ARG.before == '+' and '+' or '(' .. ARG.before
 return { read_entries('XREVRANGE', KEYS[1] .. 'bus:dead', ARG.cursor, from, ARG.limit) }

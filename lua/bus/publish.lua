@@ -45,30 +45,20 @@ The cursor is "<index of a batch in ARGV> <messages accepted from it>[+][ <full 
 means that the last call set up the batch's channel, but had no work budget left to publish. If
 groups remain to be notified, a second line names the announcement.
 ]]
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include lib/clock
---- @include bus/lib/channel
---- @include bus/lib/group
---- @include bus/lib/match_groups
---- @include bus/lib/delivery_log
-
--- Few calls need the following libraries, so their functions are only created on demand.
-local function get_room_makers()
-  --- @include bus/lib/evict_messages
-  --- @include bus/lib/drop_inactive_groups
-  return { evict_low = evict_low, drop_inactive_groups = drop_inactive_groups }
-end
-
-local function get_handler_nonces()
-  --- @include bus/lib/publish_deduplication
-  return { find = find_handler_nonce, save = save_handler_nonce }
-end
-
-local function get_audiences()
-  --- @include bus/lib/audience
-  return { of = audience_of, split = split_by_audience, skip = skip_new_entries }
-end
+--- @guard replica_error from durability/lib/require_replica
+--- @import now, now_text from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import continue_announcement from bus/lib/announcement
+--- @import audience_of, skip_new_entries, split_by_audience from bus/lib/audience
+--- @import ENTRY_BYTES, fill_level, load_channel, mark_full, set_pending_acks from bus/lib/channel
+--- @import write_channels from bus/lib/channel
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import drop_inactive_groups from bus/lib/drop_inactive_groups
+--- @import evict_low from bus/lib/evict_messages
+--- @import mark_unread, write_counters from bus/lib/group
+--- @import MANY_GROUPS, create_lane, load_groups from bus/lib/match_groups
+--- @import add_copy, renew_copies from bus/lib/message_copies
+--- @import find_handler_nonce, save_handler_nonce from bus/lib/publish_deduplication
 
 local BATCH_FIELDS, MESSAGE_FIELDS = 3, 3
 
@@ -102,7 +92,7 @@ local function make_room(call, channel, lane, size)
     if channel.entries == 0 then return true end
     return channel.entries + 1 <= entries_max and channel.used_bytes + size <= bytes_max
   end
-  local result = get_room_makers().evict_low(channel, has_room)
+  local result = evict_low(channel, has_room)
   call.paused = result == 'paused'
   return result == 'room'
 end
@@ -157,7 +147,6 @@ end
 local function copy_messages(channel, lane, at, amount)
   local kind = string.sub(channel.name, 1, 1)
   if kind ~= CHANNEL.MAILBOX and kind ~= CHANNEL.BROADCAST then return end
-  --- @include bus/lib/message_copies
   for _ = 1, amount do
     add_copy(lane .. channel.name, ARGV[at + 1], ARGV[at + 2])
     at = at + MESSAGE_FIELDS
@@ -168,9 +157,9 @@ end
 -- Returns the number and names of the groups that receive a message. For a broadcast with an
 -- audience, also returns the list of excluded groups.
 local function find_receivers(channel, header)
-  local audience = channel.name == CHANNEL.BROADCAST and get_audiences().of(header)
+  local audience = channel.name == CHANNEL.BROADCAST and audience_of(header)
   if not audience then return channel.active_groups, channel.group_names end
-  local receivers, others = get_audiences().split(channel, audience)
+  local receivers, others = split_by_audience(channel, audience)
   return #receivers, table.concat(receivers, ','), others
 end
 
@@ -191,7 +180,7 @@ local function publish_batch(call, channel, lane, at, amount)
     log_deliveries('published', stream, receiver_names, ids, headers)
     local skipped, skipped_count = {}, 0
     if others then
-      skipped, skipped_count = get_audiences().skip(channel, lane, ids, others)
+      skipped, skipped_count = skip_new_entries(channel, lane, ids, others)
     end
     set_pending_acks(channel, lane, ids, channel.group_count - skipped_count)
     channel.published = channel.published + #ids
@@ -209,12 +198,12 @@ local function publish_batch(call, channel, lane, at, amount)
     local full_at_field = CHANNEL_FIELD.FULL_AT .. lane
     redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, full_at_field, now_text)
   end
-  if not get_room_makers().drop_inactive_groups(channel) then
+  if not drop_inactive_groups(channel) then
     call.full[stream] = true
     return receivers, #ids
   end
   channel.group_states = nil -- Make load_groups reload the groups.
-  call.paused = work_left <= 0
+  call.paused = work_left() <= 0
   if call.paused then return receivers, #ids end
   local remaining_receivers, taken =
     publish_batch(call, channel, lane, at + MESSAGE_FIELDS * #ids, amount - #ids)
@@ -225,19 +214,19 @@ end
 -- work units that publishing will cost, or nil if the batch must wait for the next call. With many
 -- groups, each of these stages can use up the work budget of a whole call.
 local function prepare(call, channel, lane, amount)
-  local is_first_batch = work_left == WORK.PER_CALL
+  local is_first_batch = work_left() == WORK.PER_CALL
   if load_groups(channel, call.version) then
     if channel.active_groups == 0 then return 8 end
     local cost = 25 + 1.5 * amount + 2 * channel.group_count
-    local work_before = work_left
+    local work_before = work_left()
     -- If the previous call spent its work budget on setting up this channel, publish now even if
     -- that exceeds the budget. Each subscription change forces a new setup, so frequent changes
     -- could otherwise postpone publishing forever.
     local must_continue = is_first_batch and call.was_prepared and work_before > 0
     if work_before == WORK.PER_CALL or work_before >= cost or must_continue then
       create_lane(channel, lane, channel.group_states)
-      local lane_existed = work_left == work_before
-      if lane_existed or work_left >= cost then return cost end
+      local lane_existed = work_left() == work_before
+      if lane_existed or work_left() >= cost then return cost end
     end
     call.only_prepared = is_first_batch
   end
@@ -251,7 +240,7 @@ end
 -- call has published. Returns the next cursor, and the per-batch results as a string.
 local function publish_all(call, at, done)
   local results = {}
-  while at <= #ARGV and work_left > 0 and call.announcement == '' do
+  while at <= #ARGV and work_left() > 0 and call.announcement == '' do
     local messages_at = at + BATCH_FIELDS
     local name, lane, amount = unpack(ARGV, at, messages_at - 1)
     amount = tonumber(amount)
@@ -287,9 +276,8 @@ local function publish_once(call, at, done)
   if not is_first_page then nonce = at .. ':' .. done .. ':' .. nonce end
   local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. nonce
   local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
-  local handler_nonces = owner and get_handler_nonces()
   local stored = redis.call('GET', nonce_key)
-  if owner and not stored then stored = handler_nonces.find(owner, message_id) end
+  if owner and not stored then stored = find_handler_nonce(owner, message_id) end
   if stored then
     local text, cursor = string.match(stored, '^([^\n]*)\n?(.*)$')
     return { cursor, { text } }
@@ -303,7 +291,7 @@ local function publish_once(call, at, done)
   if #call.used_channels == 0 then return { cursor, { text } } end
   redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(call.used_channels))
   stored = cursor == '' and text or text .. '\n' .. cursor
-  local is_remembered = owner and handler_nonces.save(owner, message_id, stored)
+  local is_remembered = owner and save_handler_nonce(owner, message_id, stored)
   if not is_remembered then
     local remembered_ms = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or REPEAT.WINDOW_MS
     redis.call('SET', nonce_key, stored, 'PX', remembered_ms)
@@ -317,7 +305,6 @@ if announcement ~= '' then
   -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes. The
   -- messages are already stored, so their groups must be notified.
   redis.call('PERSIST', KEYS[1] .. 'bus:channels')
-  --- @include bus/lib/announcement
   local is_done = continue_announcement(announcement)
   return { is_done and position or last_cursor, {} }
 end

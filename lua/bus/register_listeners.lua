@@ -31,12 +31,15 @@ A client's subscription also registers here, like a worker without listeners. It
 changes only the settings that it sets explicitly, and does not recreate a deleted group when it
 renews. It is removed when its lease has ended, or when it is replaced.
 ]]
+--- @import now, now_text from lib/clock
+--- @import get_group_settings, parse_group_settings from bus/lib/group
+--- @import LEASE_MS, LEFT, REPLACED, has_listeners, members_key from bus/lib/group_versions
+--- @import read_versions from bus/lib/group_versions
+--- @import get_explicit_settings, save_explicit_settings, save_group from bus/lib/save_group
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- Workers must be able to join a full Redis in order to drain it.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include bus/lib/group
---- @include bus/lib/group_versions
---- @include bus/lib/save_group
 local KEEP_MS = 86400000
 local PAGE = 100
 local LATE = '+'

@@ -12,10 +12,11 @@ ARGV[2...] groups  two values for each group: its name, and the code version tha
 Returns  the names of the groups that could not be renewed here. The worker must renew these with
          the slower bus/register_listeners.
 ]]
+--- @import now from lib/clock
+--- @import LEASE_MS, members_key from bus/lib/group_versions
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
---- @include bus/lib/group_versions
 local others = {}
 local moment = string.format('%.0f', now + LEASE_MS)
 for at = ARG_INDEX.groups, #ARGV, 2 do

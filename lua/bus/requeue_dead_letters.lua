@@ -13,8 +13,12 @@ A group's dead letter goes to the channel !<group>, so that no other group gets 
 Messages are requeued even if the channel is full.
 ]]
 --- @once
---- @include bus/lib/dead_letter_index
---- @include bus/lib/requeue_message
+--- @import spend_work, work_left from lib/work
+--- @import size_of, write_channels from bus/lib/channel
+--- @import delete_dead_letters from bus/lib/dead_letter_index
+--- @import get_group_settings from bus/lib/group
+--- @import requeue_message from bus/lib/requeue_message
+
 local at = tonumber(table.remove(ARGV)) or ARG_INDEX.ids
 local requeued = 0
 
@@ -54,7 +58,7 @@ local function requeue(id)
   requeued = requeued + 1
 end
 
-while at <= #ARGV and work_left > 0 do
+while at <= #ARGV and work_left() > 0 do
   if requeue(ARGV[at]) then break end
   at = at + 1
   spend_work(1)

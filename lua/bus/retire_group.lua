@@ -19,10 +19,17 @@ The successor has itself received all messages published after the time in its f
 `complete_since`. Older messages are moved to its private channel !<successor>. For 30 days, STRING
 bus:successor:<group> redirects requeued dead letters there too.
 ]]
---- @include bus/lib/detach_group
---- @include bus/lib/remove_group
---- @include bus/lib/has_live_member
---- @include bus/lib/requeue_message
+--- @import now, now_text from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import split_fields, write_channels from bus/lib/channel
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import drop_from_stream from bus/lib/detach_group
+--- @import get_group_settings, mark_unread from bus/lib/group
+--- @import LEASE_MS from bus/lib/group_versions
+--- @import has_live_member from bus/lib/has_live_member
+--- @import remove_group from bus/lib/remove_group
+--- @import requeue_message from bus/lib/requeue_message
+
 local REMEMBERED_MS = '2592000000'
 local group = ARG.group
 local successor = ARG.successor
@@ -74,7 +81,7 @@ local function move_messages()
     -- of unread streams. Add it again, so that the next call can find the stream.
     mark_unread(group, stream, 1)
     local exists = redis.call('EXISTS', KEYS[1] .. 'bus:s:' .. stream) == 1
-    if work_left <= 0 or (exists and not drop_from_stream(group, stream, drops)) then
+    if work_left() <= 0 or (exists and not drop_from_stream(group, stream, drops)) then
       return false
     end
     redis.call('ZREM', unread_key, stream)

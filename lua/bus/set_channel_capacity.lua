@@ -12,11 +12,12 @@ Returns  the resulting limits, as {entries, bytes}
 Passing "" for `entries` or `bytes` keeps the current limit.
 ]]
 --- @once
+--- @import capacity_of from bus/lib/find_patterns
+--- @import change_patterns from bus/lib/pattern_index
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- An operator must be able to change capacities when Redis is full.
 redis.call('PERSIST', KEYS[1] .. 'bus:capacities')
---- @include bus/lib/pattern_index
---- @include bus/lib/find_patterns
 local entries, bytes = capacity_of(ARG.channel)
 entries = tonumber(ARG.entries) or entries
 bytes = tonumber(ARG.bytes) or bytes

@@ -12,11 +12,13 @@ ARGV[2...] entries  four values for each of up to 500 messages: the group, the s
 Returns  a list with one number per message: 1 if the handler may start, or 0 if the consumer no
          longer holds the message
 ]]
+--- @import now from lib/clock
+--- @import stream_key from bus/lib/acknowledge
+--- @import get_group_settings from bus/lib/group
+--- @import find_holder from bus/lib/pending_entry
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
---- @include bus/lib/acknowledge
---- @include bus/lib/pending_entry
 local consumer = ARG.consumer
 local started = {}
 

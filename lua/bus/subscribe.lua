@@ -21,10 +21,11 @@ time at which a session last needed the mailbox. bus/cleanup removes such a mail
 unused.
 ]]
 --- @once
---- @include lib/layout
---- @include lib/clock
---- @include bus/lib/group_versions
---- @include bus/lib/save_group
+--- @guard layout_error from lib/layout
+--- @import now_text from lib/clock
+--- @import has_listeners, read_versions from bus/lib/group_versions
+--- @import save_explicit_settings, save_group from bus/lib/save_group
+
 local group = ARG.group
 local settings = ARG.settings
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)

@@ -8,8 +8,9 @@ ARGV[1]  group     the group's name
 Returns  1 if the group existed, else 0
 ]]
 --- @once
+--- @import remove_group from bus/lib/remove_group
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include bus/lib/remove_group
 return remove_group(ARG.group, 'unsubscribed')

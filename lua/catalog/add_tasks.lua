@@ -12,7 +12,8 @@ Returns  always 1
 Only the 200 newest versions of each task name are kept. This cap matters only if agent names are
 generated, because each new agent name adds a version.
 ]]
---- @include catalog/lib/versions
+--- @import catalog/lib/versions as catalog
+
 local VERSIONS_MAX = 200
 local tasks_key = KEYS[1] .. 'catalog-tasks:' .. ARG.version
 

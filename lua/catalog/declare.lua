@@ -19,7 +19,8 @@ claims need not check anything.
 A declaration without options is stored only if the task name already has a declaration to override.
 If it has none, there is nothing to apply, and the tasks simply keep OPTION.UNDECLARED.
 ]]
---- @include lib/clock
+--- @import now_text from lib/clock
+
 local names_key = KEYS[1] .. 'names-to-sweep'
 -- Start with a no-op write that is allowed at maxmemory. Once a script has written, Redis accepts
 -- all of its later writes.

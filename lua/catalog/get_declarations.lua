@@ -11,7 +11,8 @@ Returns  {{version, declaration, started_ms, is_live}, ...}
          started_ms   when the version last went from having no workers to having one
          is_live      1 if a worker runs the version, else 0
 ]]
---- @include catalog/lib/versions
+--- @import catalog/lib/versions as catalog
+
 local found = {}
 for _, version in ipairs(catalog.versions_of(ARG.name)) do
   found[#found + 1] = {

@@ -22,7 +22,8 @@ HASH   catalog-manifests          digest -> manifest
 SET    catalog-workers:<digest>   the workers that have run the application
 STRING catalog-sequence           the last sequence number
 ]]
---- @include catalog/lib/versions
+--- @import catalog/lib/versions as catalog
+
 local applications_key = KEYS[1] .. 'catalog-applications'
 local manifests_key = KEYS[1] .. 'catalog-manifests'
 local sequence_key = KEYS[1] .. 'catalog-sequence'

@@ -12,8 +12,9 @@ Returns  {stored, {stopped version, ...}}
                    missing tasks with catalog/add_tasks.
          stopped   other versions of the agent, which no worker runs any more
 ]]
---- @include lib/clock
---- @include catalog/lib/versions
+--- @import now from lib/clock
+--- @import catalog/lib/versions as catalog
+
 local SAMPLE_SIZE = 50
 local agent_key = KEYS[1] .. 'catalog-agent:' .. ARG.agent
 

@@ -8,7 +8,8 @@ ARGV[2...] names   the names of the tasks
 
 Returns  1 on success, or 0 if nothing was removed because a worker still runs this version
 ]]
---- @include catalog/lib/versions
+--- @import catalog/lib/versions as catalog
+
 if catalog.is_live(ARG.version) then return 0 end
 for i = ARG_INDEX.names, #ARGV do
   catalog.remove(ARG.version, ARGV[i])

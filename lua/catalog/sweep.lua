@@ -18,12 +18,17 @@ they become ready.
 Ready tasks move from the tail of their old list to the head of their new list. This preserves their
 order, and puts them ahead of tasks enqueued after the declaration.
 ]]
---- @include lib/event
---- @include lib/pages
---- @include lib/work
---- @include limits/lib/limit_state
---- @include tasks/lib/make_ready
---- @include tasks/lib/ready_index
+--- @import write_events from lib/event
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work, work_left from lib/work
+--- @import limits/lib/limit_state as limits
+--- @import apply_declaration, ready_list_of from tasks/lib/make_ready
+--- @import push_ready from tasks/lib/push_ready
+--- @import write_counters from tasks/lib/queue
+--- @import remove_from_ready_index, update_ready_index from tasks/lib/ready_index
+--- @import load_record, parse_record from tasks/lib/record
+--- @import tasks/lib/tenant_fairness as fairness
+
 local PAGE = 25
 local names_key = KEYS[1] .. 'names-to-sweep'
 local position_key = KEYS[1] .. 'sweep-position'
@@ -50,7 +55,7 @@ end
 local function walk_backwards(count_command, range_command, key, state, each_page)
   state.left = math.min(state.left or math.huge, redis.call(count_command, key))
   while state.left > 0 do
-    if work_left <= 0 then return true end
+    if work_left() <= 0 then return true end
     local first = math.max(0, state.left - PAGE)
     each_page(redis.call(range_command, key, first, state.left - 1), first)
     state.left = first
@@ -95,7 +100,7 @@ local function sweep_ready_page(queue, list, entries, first)
   if redis.call('EXISTS', key) == 0 then
     remove_from_ready_index(queue, list)
   elseif tenant then
-    get_fairness().update_tenant(queue, fair_list, tenant)
+    fairness.update_tenant(queue, fair_list, tenant)
   else
     update_ready_index(queue, list)
   end
@@ -149,8 +154,8 @@ local function sweep_limit(limiter, state)
       if task and task.state == STATE.READY and declare(task) then
         local as_it_waited = parse_record(old_text)
         as_it_waited.id = task.id
-        get_limits().remove_waiting(as_it_waited)
-        get_limits().push_by_age(task, entries[i])
+        limits.remove_waiting(as_it_waited)
+        limits.push_by_age(task, entries[i])
       end
     end
   end)

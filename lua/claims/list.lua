@@ -10,8 +10,9 @@ Returns  {cursor, {member, claimant, ...}}, with one pair for each unexpired cla
          member    the claim, as "<task ID>|<fencing token>"
          claimant  the name of the agent that holds the claim
 ]]
---- @include lib/clock
---- @include tasks/lib/claim_holder
+--- @import now from lib/clock
+--- @import holder_of from tasks/lib/claim_holder
+
 local page =
   redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500)
 local held = {}

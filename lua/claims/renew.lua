@@ -20,10 +20,11 @@ Returns  {status, record, worker, ran_ms, outcome}
          Returns {"stale"} instead if the claim was lost or belongs to a worker, and {"foreign"} if
          it belongs to another agent. Nothing is changed in either case.
 ]]
---- @include lib/clock
---- @include tasks/lib/record
---- @include tasks/lib/outcome
---- @include tasks/lib/claim_holder
+--- @import now from lib/clock
+--- @import holder_of from tasks/lib/claim_holder
+--- @import load_outcome from tasks/lib/outcome
+--- @import args_end, has_flag, load_record, option from tasks/lib/record
+
 -- Returns why a run has to stop, or "held".
 local function status_of_run(task, ran_ms)
   local deadline = redis.call('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)

@@ -24,10 +24,10 @@ removed, so that no version is reused.
 Small updates succeed even at maxmemory. Leaders renew their terms through registers, and must be
 able to do so when a task backlog has filled Redis.
 ]]
---- @include supervisor/lib/election_mode
---- @include consensus/lib/single_server
+--- @import other_store_error, why_unsafe from consensus/lib/single_server
+
 local SMALL_BYTES = 2048
-local wrong_store = wrong_store_error('')
+local wrong_store = other_store_error()
 if wrong_store then return wrong_store end
 local refusal = ARG.verify == '1' and why_unsafe()
 if refusal then return { refusal, '' } end

@@ -13,9 +13,9 @@ Returns  {refusal, data}
          data      the encoded register, or "" if it is not newer than `after`
          Fails with the error WRONGSTORE <url> if the fleet uses the consensus store at that URL.
 ]]
---- @include supervisor/lib/election_mode
---- @include consensus/lib/single_server
-local wrong_store = wrong_store_error('')
+--- @import other_store_error, why_unsafe from consensus/lib/single_server
+
+local wrong_store = other_store_error()
 if wrong_store then return wrong_store end
 local refusal = ARG.verify == '1' and why_unsafe()
 if refusal then return { refusal, '' } end

@@ -13,11 +13,12 @@ Returns  one row {waiting, held} per group, in order. If the work budget (lib/wo
 Once the budget is used up, each remaining stream counts as one message, so `waiting` can be too
 low for a group that is behind on very many channels.
 ]]
---- @include lib/clock
---- @include lib/work
---- @include bus/lib/channel
---- @include bus/lib/done_counters
---- @include bus/lib/group
+--- @import now from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import is_session, load_channel from bus/lib/channel
+--- @import read_lags from bus/lib/done_counters
+--- @import get_group_settings from bus/lib/group
+
 local STREAMS_MAX = 50
 
 local function count_held(group, stream)
@@ -67,7 +68,7 @@ local function count_messages(group)
   for _, stream in ipairs(redis.call('ZRANGE', index_key, 0, STREAMS_MAX - 1)) do
     unread = unread + count_available(group, settings, stream, is_counted)
     streams_left = streams_left - 1
-    if work_left <= 0 then break end
+    if work_left() <= 0 then break end
   end
   return { due + unread + streams_left, redis.call('ZCARD', in_flight_key) - due }
 end
@@ -77,6 +78,6 @@ for _, group in ipairs(ARGV) do
   reply[#reply + 1] = count_messages(group)
   -- Leave the remaining groups to the next call once half of the work budget is used. If the budget
   -- ran out in the middle of a group, that group's count could be too low.
-  if work_left <= WORK.PER_CALL / 2 then break end
+  if work_left() <= WORK.PER_CALL / 2 then break end
 end
 return reply

@@ -9,7 +9,7 @@ ARGV[1...] limiters  the limiter names, see limits/lib/limit_state
 Returns  one row {is_paused, free_permits, free_starts, quota, spent} per limiter, in order. If the
          work budget (lib/work) runs out, the list is cut short, and the caller must ask again for
          the remaining limiters.
-         is_paused     1 if the limiter is paused, otherwise 0
+         is_paused     1 if the limiter is paused or was never set, otherwise 0
          free_permits  how many more tasks may run at once, or -1 if there is no concurrency limit
          free_starts   how many tasks the rate limit allows now (at most 1,000), or -1 if there is
                        no rate limit
@@ -17,11 +17,12 @@ Returns  one row {is_paused, free_permits, free_starts, quota, spent} per limite
                        quota
          spent         the amount already spent, as a string
 ]]
---- @include lib/work
---- @include limits/lib/limit_state
+--- @import spend_work, work_left from lib/work
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/quota as quota
+
 local STARTS_MAX = 1000
 local NO_LIMIT = { concurrency = 0, rate = 0, quota = 0 }
-local limits = get_limits()
 
 local function free_permits(limiter, limit)
   if limit.concurrency == 0 then return -1 end
@@ -42,13 +43,13 @@ local reply = {}
 for _, limiter in ipairs(ARGV) do
   local limit = limits.get(limiter) or NO_LIMIT
   reply[#reply + 1] = {
-    limits.paused_until(limiter) and 1 or 0,
+    limits.closed_until(limiter) and 1 or 0,
     free_permits(limiter, limit),
     free_starts(limiter, limit),
     tostring(limit.quota),
-    tostring(limit.quota > 0 and limits.quota.spent(limiter, limit) or 0),
+    tostring(limit.quota > 0 and quota.spent(limiter, limit) or 0),
   }
   spend_work(6)
-  if work_left <= 0 then break end
+  if work_left() <= 0 then break end
 end
 return reply

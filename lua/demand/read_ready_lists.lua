@@ -18,10 +18,9 @@ Returns  one row {length, entries, tasks} per list, in order. Later lists are le
                         its unique key's permit (see tasks/lib/supersede); otherwise 0
          has_paid       1 if the task was already charged to its rates and quotas; otherwise 0
 ]]
---- @include lib/work
---- @include limits/lib/limit_state
---- @include tasks/lib/record
-local limits = get_limits()
+--- @import spend_work, work_left from lib/work
+--- @import limits/lib/limit_state as limits
+--- @import has_any_flag, has_flag, load_record from tasks/lib/record
 
 local function read_list(key, first)
   local length = redis.pcall('LLEN', key)
@@ -41,7 +40,7 @@ local function read_list(key, first)
     end
     entries_read = entries_read + 1
     spend_work(3 + (task and #task.text or 0) / WORK.BYTES_PER_UNIT)
-    if work_left <= 0 then break end
+    if work_left() <= 0 then break end
   end
   return { length, entries_read, tasks }
 end
@@ -49,6 +48,6 @@ end
 local reply = {}
 for at = ARG_INDEX.lists, #ARGV, 2 do
   reply[#reply + 1] = read_list(KEYS[1] .. 'ready:' .. ARGV[at], tonumber(ARGV[at + 1]))
-  if work_left <= 0 then break end
+  if work_left() <= 0 then break end
 end
 return reply

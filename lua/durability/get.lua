@@ -11,9 +11,10 @@ Returns  {setting, can_wait, replicas, ignored, missing}, or only the first two 
          ignored   how many of those the mode "auto" does not wait for; see durability/lib/ratings
          missing   how many more replicas the last call had to wait for
 ]]
---- @include lib/optional_commands
---- @include durability/lib/replicas
---- @include durability/lib/ratings
+--- @import is_allowed from lib/optional_commands
+--- @import read_ratings, without_ignored from durability/lib/ratings
+--- @import info_value, replicas_at, replication_info from durability/lib/replicas
+
 local META_KEY = KEYS[1] .. 'meta'
 
 local setting, replication_id =

@@ -49,8 +49,12 @@ Fields of HASH meta:
   expected_offset  the previous sampled_offset; a replica that has reached it keeps up
   departures       how often a replica had disconnected up to sampled_at
 ]]
---- @include lib/optional_commands
---- @include durability/lib/replicas
+--- @import now, now_us from lib/clock
+--- @import is_allowed, try from lib/optional_commands
+--- @import add_ratings, encode_ratings, is_ignored, read_ratings from durability/lib/ratings
+--- @import without_ignored from durability/lib/ratings
+--- @import info_value, replicas_at, replication_info from durability/lib/replicas
+
 local META_KEY = KEYS[1] .. 'meta'
 
 local setting, stored_id, stored_required, protected =
@@ -82,8 +86,6 @@ if info_value(info, 'role:') ~= 'master' then
   return redis.error_reply('READONLY this server is a replica now.')
 end
 
---- @include lib/clock
---- @include durability/lib/ratings
 local GRACE_MS = 5000
 -- If several replicas vanish together, the primary is probably cut off and about to be replaced.
 local CUT_OFF_GRACE_MS = 60000

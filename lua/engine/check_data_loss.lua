@@ -49,9 +49,11 @@ failover while calls waited for the replicas (see find_protection).
 
 A Redis user without write permission gets the same reports, but they are not stored.
 ]]
---- @include lib/clock
---- @include lib/optional_commands
---- @include engine/lib/clock_steps
+--- @import now from lib/clock
+--- @import add_event, write_events from lib/event
+--- @import try from lib/optional_commands
+--- @import find_clock_step from engine/lib/clock_steps
+
 local MARK_EVERY_MS = 950 -- Slightly under a second, to allow for jitter between calls.
 local MARKS_MAX = 600
 local REPORTS_MAX = 50
@@ -313,7 +315,6 @@ local function settle_restart(report)
 end
 
 local function announce(report)
-  --- @include lib/event
   local kind = is_certain(report) and 'data-loss' or 'possible-data-loss'
   local period = string.format('{"since_ms":%d,"until_ms":%d}', report.since_ms, report.until_ms)
   add_event('redis', kind, { version = 1, fence = '0', queue = '-', name = '-' }, period)

@@ -8,7 +8,8 @@ Returns  {may_read, may_save, is_confined}
          may_save     1 if that is true of BGSAVE and CONFIG SET too
          is_confined  1 if the user may not read keys outside its namespace, as with `coordq acl`
 ]]
---- @include lib/optional_commands
+--- @import is_allowed from lib/optional_commands
+
 local may_read = is_allowed('config', 'get', 'save')
 local may_save = is_allowed('bgsave') and is_allowed('config', 'set', 'save', '')
 local is_confined = not is_allowed('GET', 'another-key')

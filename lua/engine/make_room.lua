@@ -9,23 +9,30 @@ Returns  {has_deleted, has_reserve}
          has_deleted  1 if the call has made progress, in which case another call may delete more
          has_reserve  1 if running tasks may still write, see lib/reserve
 
-Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first. Next
-come the large arguments of ended tasks, the journals and output of succeeded tasks, and then
-results that are None (see tasks/lib/spare_data). Within each kind, the oldest data goes first.
+Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first, and
+then the results that have outlived their promised time (see tasks/lib/keep_results). Next come the
+large arguments of ended tasks, the journals and output of succeeded tasks, and then results that
+are None (see tasks/lib/spare_data). Within each kind, the oldest data goes first.
 A server that hides its memory use or its limit counts as nearly full only if `is_full` says so.
 
 The leader calls this script regularly. Any client also calls it when Redis has rejected a script
 for lack of memory.
 ]]
---- @include lib/work
---- @include lib/memory_use
---- @include history/lib/maintain
---- @include tasks/lib/delete_arguments
---- @include tasks/lib/delete_journal
---- @include tasks/lib/expire_result
---- @include tasks/lib/list_needed_data
---- @include tasks/lib/retention
---- @include tasks/lib/spare_data
+--- @import now from lib/clock
+--- @import bytes_above, read_memory_use from lib/memory_use
+--- @import spend_work, work_left from lib/work
+--- @import maintain_history from history/lib/maintain
+--- @import close_results_page from tasks/lib/close_results_page
+--- @import delete_arguments, has_spare_arguments from tasks/lib/delete_arguments
+--- @import delete_journal, has_spare_journal from tasks/lib/delete_journal
+--- @import drop_kept_results from tasks/lib/drop_kept_results
+--- @import expire_result from tasks/lib/expire_result
+--- @import result_ttl_ms from tasks/lib/expiring_record
+--- @import list_spare_of_needed from tasks/lib/list_needed_data
+--- @import has_ended, load_record, option from tasks/lib/record
+--- @import tasks/lib/retention as retention
+--- @import SPARE_PERIODS_S, spare_key from tasks/lib/spare_data
+
 -- Never delete results or output younger than this, so that a client that has just enqueued a task
 -- has time to read them.
 local RESULT_KEPT_MS = 5000
@@ -65,7 +72,7 @@ local function free_oldest(kind, last_id, free)
     first_entries[key] = read_first_entry(key, last_id)
   end
   local oldest = oldest_of(first_entries)
-  while wanted_bytes > 0 and work_left > 0 and next(first_entries) do
+  while wanted_bytes > 0 and work_left() > 0 and next(first_entries) do
     local entry = oldest_of(first_entries)
     redis.call('XDEL', entry.key, entry.id)
     first_entries[entry.key] = read_first_entry(entry.key, last_id)
@@ -86,7 +93,7 @@ end
 -- of an ancestor's output may also read the output of its descendants.
 local function is_spared(task)
   for _ = 1, GENERATIONS_MAX do
-    local _, is_needed = get_retention().needed_by(task)
+    local _, is_needed = retention.needed_by(task)
     if is_needed or now - tonumber(task.since) < RESULT_KEPT_MS then return true end
     local parent_id = option(task, OPTION.SPAWNED_BY)
     task = parent_id and load_record(parent_id)
@@ -107,6 +114,9 @@ end
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local has_deleted = maintain_history() > 0
 if not has_deleted then
+  close_results_page()
+  local freed_bytes, had_old_results = drop_kept_results(wanted_bytes)
+  wanted_bytes = wanted_bytes - freed_bytes
   -- Go on to the next kind in the same call. A busy fleet lists new arguments between any two
   -- calls, so the later kinds would never get a turn.
   local last_id = string.format('%.0f', now - RESULT_KEPT_MS)
@@ -118,6 +128,6 @@ if not has_deleted then
   local wanted_before = wanted_bytes
   local postponed_ms = free_oldest('postponed', string.format('%.0f', now - 1), free_journal) or now
   local had_postponed = wanted_bytes < wanted_before or now - postponed_ms > POSTPONED_MS
-  has_deleted = had_arguments or had_journals or had_results or had_postponed
+  has_deleted = had_old_results or had_arguments or had_journals or had_results or had_postponed
 end
 return { has_deleted and 1 or 0, bytes_above(FILL_LEVEL.RESERVE) == 0 and 1 or 0 }

@@ -20,9 +20,11 @@ After a step forward, only the leases of tasks and messages move. After a step b
 pauses and coordq's own timers. A task's initial delay, waits and timeouts do not move. They may
 stand for a time of day, and so must not fire early.
 ]]
---- @include lib/clock
---- @include lib/pages
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work, work_left from lib/work
+--- @import load_record from tasks/lib/record
+
 local PAGE = 100
 local OVERDUE_MS = 60000
 local LEASE_MIN_MS = 10000
@@ -75,7 +77,7 @@ local function move_members(name, moved, progress)
         progress.is_done = true
         break
       end
-      if work_left <= 0 then return true end
+      if work_left() <= 0 then return true end
       local new_ms = moved(at_ms, page[i]) or at_ms
       if new_ms ~= at_ms then redis.call('ZADD', key, string.format('%.0f', new_ms), page[i]) end
       if first_ms <= new_ms and new_ms < end_ms then progress.kept = progress.kept + 1 end

@@ -21,8 +21,9 @@ Returns  {action, run_id, is_first, is_lifted}
   HASH marks:snapshots  `run`, `asked_ms`, `changes` and `cpu_ms` are the server's run ID, the time
                         and its counters at the last turn. For `lifted`, see engine/note_lifted_stop
 ]]
---- @include lib/clock
---- @include lib/optional_commands
+--- @import now, now_text from lib/clock
+--- @import is_allowed from lib/optional_commands
+
 local PAUSE_MIN_MS = 2000
 local RETRY_MS = 10000
 local COST_FACTOR = 30 -- The pause is this many times as long as a snapshot takes.

@@ -8,7 +8,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      the flow ID, or "" for tasks that belong to no flow
 ARGV[2]  member    the calling task's claim, as "<task ID>|<fencing token>", or "" for a client.
-                   ctx.spawn passes a spawn request instead (see tasks/lib/spawn), and may also get
+                   ctx.spawn passes a spawn request instead (see journal/lib/spawn), and may also get
                    the replies of tasks/spawn.
 ARGV[3]  on_full   what to do if a queue is full, as in tasks/enqueue. Flows always pass "force".
 ARGV[4]  reply_to  the reply list to notify when each new task ends, or "" to notify nobody
@@ -48,12 +48,26 @@ Only a dynamic map adds edges into existing tasks, which must still be waiting. 
 have no parents, so an addition cannot close a cycle, and this script does not search for one.
 ]]
 --- @once
---- @include lib/reserve
---- @include tasks/lib/finalize_task
---- @include lib/read_only
---- @include flows/lib/add_flow_tasks
---- @include tasks/lib/needs
---- @include tasks/lib/keep_budgets
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now_text from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import spend_work, work_left from lib/work
+--- @import add_callbacks, admit_nodes, argument_reader from flows/lib/add_flow_tasks
+--- @import callbacks_among, is_callback, push_edges, read_list from flows/lib/add_flow_tasks
+--- @import read_nodes, read_pending_parents, staged_edges_key from flows/lib/add_flow_tasks
+--- @import write_nodes, write_pending_parents from flows/lib/add_flow_tasks
+--- @import flows/lib/propagate_completion as flows
+--- @import spawn_child from journal/lib/spawn
+--- @import is_on_other_shard from shards/lib/outbox
+--- @import add_remote, take_remote from shards/lib/remote_waits
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import is_same_request from tasks/lib/given_id
+--- @import keep_budgets from tasks/lib/keep_budgets
+--- @import add_need from tasks/lib/needs
+--- @import tasks/lib/provisional_digest as provisional_digest
+--- @import add_flag, format_record, has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import save_record from tasks/lib/record
+
 local flow = ARG.flow
 local reply_to = ARG.reply_to
 local staged = ARG.staged
@@ -169,7 +183,7 @@ local function add_pending_edges(id, amount)
     -- A task with only one parent has no edge counters yet, so start them at 1.
     redis.call('HSET', key, 'of', 1, 'left', 1)
     add_flag(child, FLAG.HAS_PENDING_PARENTS)
-    redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
+    save_record(child)
   end
   redis.call('HINCRBY', key, 'of', amount)
   redis.call('HINCRBY', key, 'left', amount)
@@ -223,7 +237,7 @@ local function find_missed_end(parent)
   local in_flow = option(parent, OPTION.FLOW)
   local has_fired = has_ended(parent) or (in_flow and has_flag(parent, FLAG.END_PROPAGATED))
   if not has_fired then return nil end
-  local last = get_flows().last_of(parent)
+  local last = flows.last_of(parent)
   if has_flag(parent, FLAG.RETRY_PROPAGATES) or has_flag(last, FLAG.RETRY_PROPAGATES) then
     return nil
   end
@@ -257,7 +271,7 @@ local function add_edges(parent, texts, staged_key, missed)
   end
   local last = find_missed_end(parent)
   if not last then return end
-  local are_many = staged_key or #missed.at_once + #texts > work_left / WORK.PER_TRANSITION
+  local are_many = staged_key or #missed.at_once + #texts > work_left() / WORK.PER_TRANSITION
   local was_requeued = not has_ended(last)
   if in_flow and (are_many or was_requeued) then
     return table.insert(missed.paged, { task = parent, edges_done = older_edges })
@@ -289,7 +303,7 @@ local function write_edges(edges, lists)
       push_edges(KEYS[1] .. 'children:' .. id, by_parent[id])
     else
       for _, text in ipairs(by_parent[id]) do
-        get_waits().add_remote(id, text)
+        add_remote(id, text)
       end
     end
   end
@@ -420,7 +434,7 @@ end
 local function given_id_reply(node)
   local content_digest = string.match(node.spec, ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
   if not content_digest then return nil end
-  --- @include tasks/lib/given_id
+  node.provisional_digest = provisional_digest.take(node)
   local is_same = is_same_request(node.id, content_digest, node.spec, node.args)
   if is_same == nil then return nil end
   return is_same and { 'ok' } or { 'different', node.id }
@@ -452,8 +466,8 @@ end
 local function fire_known_successes(edges)
   for _, edge in ipairs(edges) do
     local has_succeeded = string.find(ARG.succeeded, edge.parent, 1, true)
-    local text = has_succeeded and get_waits().take_remote(edge.parent, edge.child)
-    if text then get_flows().fire_remote(edge.parent, ENDING.SUCCEEDED, text) end
+    local text = has_succeeded and take_remote(edge.parent, edge.child)
+    if text then flows.fire_remote(edge.parent, ENDING.SUCCEEDED, text) end
   end
 end
 
@@ -474,19 +488,22 @@ local function store_addition(addition)
   if flow ~= '' then
     if ARG.graph ~= '' then redis.call('RPUSH', flow_key .. ':graph', ARG.graph) end
     local name = redis.call('HGET', flow_key, 'name')
-    get_flows().add_flow_event(flow, 'flow-tasks-added', name, tostring(added))
+    flows.add_flow_event(flow, 'flow-tasks-added', name, tostring(added))
   end
   local missed = write_edges(addition.edges, addition.lists)
   if not is_retrying then
-    get_flows().add_tasks(flow, roots, missed.at_once)
-    if #staged_parents > 0 then get_flows().propagate(staged_parents) end
+    flows.add_tasks(flow, roots, missed.at_once)
+    if #staged_parents > 0 then flows.propagate(staged_parents) end
     for _, late in ipairs(missed.paged) do
-      get_flows().fire_late(late.task, late.edges_done)
+      flows.fire_late(late.task, late.edges_done)
     end
   end
   keep_parents(addition.edges)
   for _, node in ipairs(addition.nodes) do
     keep_budgets(node.spec, { node.id })
+    if node.provisional_digest then
+      provisional_digest.remember({ node.id }, node.provisional_digest)
+    end
   end
   if ARG.succeeded ~= '' then fire_known_successes(addition.edges) end
   return { 'ok' }
@@ -516,15 +533,9 @@ local function add_all()
   return store_addition(addition)
 end
 
--- The include is in a separate function, because Lua allows only 200 locals per function.
-local function add_as_child()
-  --- @include tasks/lib/spawn
-  return spawn_child(ARG.member, add_all)
-end
-
 local answer
 if is_spawn then
-  answer = add_as_child()
+  answer = spawn_child(ARG.member, add_all)
 else
   answer = add_all()
 end

@@ -25,7 +25,12 @@ processed. If the client does not call again within a second, the timer DUE.FLOW
 the cancellation.
 ]]
 --- @once
---- @include tasks/lib/finalize_task
+--- @import now_text from lib/clock
+--- @import write_events from lib/event
+--- @import set_work_left, work_left from lib/work
+--- @import flows/lib/propagate_completion as flows
+--- @import flush_changes from tasks/lib/finalize_task
+
 local CALLER_MS = 1000
 local flow = ARG.flow
 local offset = tonumber(ARG.offset)
@@ -44,11 +49,11 @@ if not cancelled_at then
 end
 -- Set aside half of the work budget for cancelling this page's tasks. The rest is for notifying
 -- their children.
-set_work_left(work_left / 2)
-local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS, ARG.force)
+set_work_left(work_left() / 2)
+local more = flows.cancel_page(flow, offset, limit, ARG.reason, CALLER_MS, ARG.force)
 flush_changes()
 if more then return { 'more', offset + limit } end
 local left = tonumber(redis.call('HGET', key, 'left') or 0) or 0
-if left == 0 then get_flows().end_flow(flow) end
+if left == 0 then flows.end_flow(flow) end
 write_events()
 return { 'done', left }

@@ -15,8 +15,8 @@ Returns  {token, from, open, lost}
 
 tasks/repair_inconsistency uses the sum to correct the flow's `left` counter.
 ]]
---- @include tasks/lib/record
---- @include flows/lib/unfinished_flow_tasks
+--- @import count_unfinished, flow_token from flows/lib/unfinished_flow_tasks
+
 local PAGE = 250
 local flow = ARG.flow
 local from = tonumber(ARG.from)

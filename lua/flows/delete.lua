@@ -11,8 +11,9 @@ Returns  {"more"}   the call should be repeated
          {"state", state}  the flow is running: nothing was changed
 ]]
 --- @once
---- @include flows/lib/delete_flow
---- @include blobs/lib/purge
+--- @import purge_blobs from blobs/lib/purge
+--- @import delete_flow_page from flows/lib/delete_flow
+
 -- Start with a write that changes nothing, so that deleting works even at maxmemory. Once a script
 -- has made one write, Redis allows all its later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -11,7 +11,8 @@ ARGV[2]  reply_to  the name of a reply list to notify when the flow ends, or "" 
 Returns  the flow's fields as {field, value, ...} (see flows/lib/flow_counters), or an empty list if
          there is no such flow
 ]]
---- @include flows/lib/flow_counters
+--- @import flow_fields_of from flows/lib/flow_counters
+
 local REPLY_LISTS_MAX = 16
 local reply_to = ARG.reply_to
 local key = KEYS[1] .. 'flow:' .. ARG.flow

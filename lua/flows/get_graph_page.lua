@@ -17,7 +17,8 @@ Returns  {pages, graph, status, spec, outcome, ...}
 status, spec and outcome are repeated for each task on the page, in order. All three are "" if the
 task's record is gone. They are left out if the graph is not valid JSON.
 ]]
---- @include tasks/lib/record
+--- @import args_end, parse_record from tasks/lib/record
+
 local key = KEYS[1] .. 'flow:' .. ARG.flow .. ':graph'
 local reply = { redis.call('LLEN', key) }
 local graph = redis.call('LINDEX', key, ARG.page)

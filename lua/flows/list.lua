@@ -11,7 +11,8 @@ Returns  {looked_at, id, fields, id, fields, ...}, with an ID and fields for eac
          looked_at  how many flow IDs were read, or 0 after the last page. The count includes
                     deleted flows, which the rest of the reply omits
 ]]
---- @include flows/lib/flow_counters
+--- @import flow_fields_of from flows/lib/flow_counters
+
 local first = tonumber(ARG.offset)
 local ids = redis.call('ZREVRANGE', KEYS[1] .. 'flows', first, first + tonumber(ARG.limit) - 1)
 local reply = { #ids }

@@ -16,8 +16,9 @@ The flow's field `stuck` is "<moved> <sign> <words>". It is valid until the flow
 
 coordq/work/flows/status/view.py parses the flow's `stuck` field by position.
 ]]
---- @include lib/epoch
---- @include lib/leader_event
+--- @import stale_epoch_error from lib/epoch
+--- @import add_leader_event from lib/leader_event
+
 -- Start with a write that changes nothing, so that this works even if the flow is stuck because
 -- Redis is at maxmemory. Once a script has made one write, Redis allows all its later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -22,15 +22,18 @@ even with a different nonce. If no call comes within CALLER_MS, the timer DUE.FL
 it.
 ]]
 --- @once
---- @include tasks/lib/finalize_task
---- @include flows/lib/admit_flow
+--- @import now from lib/clock
+--- @import admit_flow, reserve_room from flows/lib/admit_flow
+--- @import new_retry from flows/lib/retry_flow
+--- @import flush_changes from tasks/lib/finalize_task
+
 local CALLER_MS = 5000
 local flow = ARG.flow
 local nonce = ARG.nonce
 local limit = tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
 
-local retry = get_flows().retry(flow)
+local retry = new_retry(flow)
 local state, last_nonce, at, is_partial =
   unpack(redis.call('HMGET', key, 'state', 'retried', 'at', 'partial'))
 if not state then return { 'missing' } end

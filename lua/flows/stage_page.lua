@@ -38,13 +38,18 @@ Returns  "ok" on success, or if the page was already stored. Otherwise nothing i
 This script checks for queue room without reserving it, so that a full queue does not fill Redis
 with staged flows. flows/start reserves the room.
 ]]
---- @include lib/layout
---- @include lib/event
---- @include tasks/lib/keep_budgets
---- @include tasks/lib/ready_lists
---- @include lib/read_only
---- @include flows/lib/add_flow_tasks
---- @include flows/lib/admit_flow
+--- @guard layout_error from lib/layout
+--- @import now, now_text from lib/clock
+--- @import write_events from lib/event
+--- @import read_only_error from lib/read_only
+--- @import add_callbacks, admit_nodes, argument_reader from flows/lib/add_flow_tasks
+--- @import callbacks_among, push_edges, read_list, read_nodes from flows/lib/add_flow_tasks
+--- @import read_pending_parents, staged_edges_key, write_nodes from flows/lib/add_flow_tasks
+--- @import write_pending_parents from flows/lib/add_flow_tasks
+--- @import admit_flow from flows/lib/admit_flow
+--- @import keep_budgets from tasks/lib/keep_budgets
+--- @import write_counters from tasks/lib/queue
+
 local UNLAUNCHED_MS = 3600000
 local flow = ARG.flow
 local pages_before = tonumber(ARG.passed)

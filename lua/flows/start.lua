@@ -21,11 +21,13 @@ Returns  "ok" on success, or if the flow was already started. Otherwise nothing 
          Fails with the error STOPPED <who and why> if the fleet is read-only.
 ]]
 --- @once
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include tasks/lib/finalize_task
---- @include lib/read_only
---- @include flows/lib/admit_flow
+--- @guard replica_error from durability/lib/require_replica
+--- @import now_text from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import admit_flow, reserve_room from flows/lib/admit_flow
+--- @import flows/lib/propagate_completion as flows
+--- @import flush_changes from tasks/lib/finalize_task
+
 local flow = ARG.flow
 local key = KEYS[1] .. 'flow:' .. flow
 local state = redis.call('HGET', key, 'state')
@@ -47,8 +49,8 @@ redis.call(
 )
 redis.call('ZADD', KEYS[1] .. 'flows:open', now_text, flow)
 redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
-get_flows().add_flow_event(flow, 'flow-started', ARG.name, ARG.total)
-get_flows().start(flow)
+flows.add_flow_event(flow, 'flow-started', ARG.name, ARG.total)
+flows.start(flow)
 flush_changes()
 reserve_room(flow, ARG.needs)
 return 'ok'

@@ -15,7 +15,8 @@ deploys, newest first.
 
 coordq/work/tasks/history/model.py parses the entries of LIST deploys by position.
 ]]
---- @include lib/clock
+--- @import now_text from lib/clock
+
 local DEPLOYS_MAX = 200
 local RELEASES_MAX = 1000
 local releases_key = KEYS[1] .. 'releases'

@@ -16,8 +16,9 @@ Returns  {cursor, summary, earlier_runs}
 The history is searched page by page; see history/lib/pages. It has no index by task ID, because
 updating one would cost more than writing the history itself.
 ]]
---- @include history/lib/pages
---- @include tasks/lib/record
+--- @import ended_ms_at, history_start_ms, walk_history from history/lib/pages
+--- @import has_ended, load_record from tasks/lib/record
+
 -- Unlike GET, MGET does not fail on a key of the wrong type.
 local earlier_runs = redis.call('MGET', KEYS[1] .. 'earlier-runs:' .. ARG.id)[1]
 local since_ms = history_start_ms()

@@ -7,7 +7,10 @@ Returns  {tasks, bytes, since_ms, has_dropped, max_tasks, max_age_ms, max_bytes}
          since_ms     the time since which the history is complete; false if it is empty
          has_dropped  1 if older tasks were deleted or are too old, otherwise 0
 ]]
---- @include history/lib/pages
+--- @import now from lib/clock
+--- @import HISTORY_KEY, ended_ms_at, first_page_from, measure_page from history/lib/pages
+--- @import read_history_settings, read_history_totals, read_page from history/lib/pages
+
 local settings = read_history_settings()
 local totals = read_history_totals()
 local newest_page = read_page(HISTORY_KEY)

@@ -21,7 +21,10 @@ Returns  {scanned, position, last_ms, row, ...}
 
 A position is "<page number>[ <offset>]". The search resumes backwards from that offset.
 ]]
---- @include history/lib/pages
+--- @import spend_work, work_left from lib/work
+--- @import HISTORY_KEY, ended_ms_at, history_start_ms, walk_history from history/lib/pages
+--- @import load_state from tasks/lib/record
+
 local want = tonumber(ARG.want)
 local since_ms = math.max(tonumber(ARG.since_ms), history_start_ms())
 local until_ms = tonumber(ARG.until_ms)
@@ -52,7 +55,7 @@ end
 -- Returns whether a history entry is outdated because the task was retried or rewound. Such a task
 -- is listed under its current state instead.
 local function has_left_state(id, state, ended_ms)
-  local letter = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', '0')
+  local letter = load_state(id)
   if letter ~= '' then return letter ~= state end
   if not has_revoked_ends then return false end
   spend_work(0.5)
@@ -69,7 +72,7 @@ local function visit_line(page, number, line, line_end, offset)
   last_ms = tonumber(ended_ms)
   if not matches(state, last_ms, queue, name, options) then
     scanned = scanned + 1
-    return work_left <= 0 and line or nil
+    return work_left() <= 0 and line or nil
   end
   local summary = string.sub(page, line, first_tab - 1)
   for tab = math.min(line_end, offset) - (LENGTH.ID + 1), first_tab, -(LENGTH.ID + 1) do
@@ -80,7 +83,7 @@ local function visit_line(page, number, line, line_end, offset)
       rows[#rows + 1] = string.format('%s %s %s\n%d %d\n', id, ended_ms, name, number, tab)
         .. summary
     end
-    if #rows >= want or work_left <= 0 then return tab end
+    if #rows >= want or work_left() <= 0 then return tab end
   end
 end
 

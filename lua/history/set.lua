@@ -9,7 +9,8 @@ ARGV[1...] settings  alternating names and values. The names are max_tasks, max_
 Returns  always 1
 ]]
 --- @once
---- @include history/lib/pages
+--- @import HISTORY_KEY from history/lib/pages
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')

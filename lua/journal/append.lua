@@ -15,15 +15,19 @@ Returns  {1, {cap, spent}, ...} on success, or if the entries were already store
 
 The script works even if Redis is out of memory, so that results of expensive steps are not lost.
 ]]
---- @include journal/lib/entries
---- @include journal/lib/spending
---- @include journal/lib/writes
-local write = read_write(ARG.member, ARG.write)
+--- @inline lib/count_change journal/lib/entries journal/lib/writes
+--- @import append_entries, read_journal_head from journal/lib/entries
+--- @import count_write, read_write, record_write_spending from journal/lib/writes
+
+local id = string.sub(ARG.member, 1, LENGTH.ID)
+local head = read_journal_head(id)
+local _, _, last_write = unpack(head)
+local write = read_write(ARG.member, ARG.write, last_write or false)
 local budgets = record_write_spending(write)
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return { 0 } end
 if write.follows_hole then return { -1 } end
 if not write.is_repeat then
   count_write(write)
-  append_entries(string.sub(ARG.member, 1, LENGTH.ID), ARGV, ARG_INDEX.entries)
+  append_entries(id, ARGV, ARG_INDEX.entries, head)
 end
 return { 1, unpack(budgets) }

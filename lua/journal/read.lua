@@ -13,12 +13,13 @@ Returns  {more, lines}, {} if there is no such task, or "deleted" if the journal
 
 A page ends after 1,000 entries, or when it has 256 KiB.
 ]]
+--- @import has_flag, load_record from tasks/lib/record
+
 local ENTRIES_MAX = 1000
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 0 then return {} end
 local key = KEYS[1] .. 'journal:' .. ARG.id
 
 local function reply_without_entries()
-  --- @include tasks/lib/record
   local task = load_record(ARG.id)
   return task and has_flag(task, FLAG.JOURNAL_DELETED) and 'deleted' or { 0, '' }
 end

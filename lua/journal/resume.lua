@@ -18,8 +18,13 @@ Returns  1  the task was resumed, now or by an earlier call
 The task keeps its attempts, its open waits and its timers. See tasks/lib/hold.
 ]]
 --- @once
---- @include journal/lib/entries
---- @include tasks/lib/finalize_task
+--- @import add_event from lib/event
+--- @import append_entries from journal/lib/entries
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import tasks/lib/hold as hold
+--- @import forget_put_backs from tasks/lib/put_backs
+--- @import add_flag, has_flag, load_record from tasks/lib/record
+
 local task = load_record(ARG.id)
 if not task or task.version ~= tonumber(ARG.version) then return 0 end
 -- While a worker is running a held task, only that run may write to the journal.
@@ -31,7 +36,6 @@ redis.call('PERSIST', KEYS[1] .. 'journal:' .. task.id)
 append_entries(task.id, { ARG.entry }, 1)
 add_flag(task, FLAG.HAS_JOURNAL)
 add_event(task.id, 'passed-over', task, ARG.by)
-local hold = get_hold()
 hold.leave(task)
 forget_put_backs(task)
 hold.end_delay(task)

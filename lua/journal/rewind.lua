@@ -28,10 +28,17 @@ The caller has checked that nothing has used the outcome, and has cancelled the 
 The script cancels the task's open waits, and deletes any answers that were stored for them.
 ]]
 --- @once
---- @include journal/lib/entries
---- @include tasks/lib/finalize_task
---- @include tasks/lib/needs
---- @include tasks/lib/requeue_task
+--- @import flows/lib/propagate_completion as flows
+--- @import append_entries from journal/lib/entries
+--- @import begin_admission, write_admissions from tasks/lib/admission
+--- @import save_checkpoint from tasks/lib/checkpoints
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import add_need from tasks/lib/needs
+--- @import add_flag, args_end, format_record, has_ended, has_flag from tasks/lib/record
+--- @import load_record, remove_flag from tasks/lib/record
+--- @import admit_again, continue_flow, flow_to_continue, requeue_task from tasks/lib/requeue_task
+--- @import tasks/lib/suspend as waits
+
 local journal_key = KEYS[1] .. 'journal:' .. ARG.id
 local checkpoint_key = KEYS[1] .. 'checkpoint:' .. ARG.id
 local spawned_key = KEYS[1] .. 'spawned:' .. ARG.id
@@ -51,7 +58,7 @@ local function may_be_rewound(task)
 end
 
 local function rewind_checkpoint(task)
-  get_waits().withdraw(task)
+  waits.withdraw(task)
   local entries = tonumber(redis.call('HGET', checkpoint_key, 'entries') or 0) or 0
   if entries >= tonumber(ARG.from) then redis.call('HDEL', checkpoint_key, 'state', 'entries') end
   local signals = redis.call('HGET', journal_key, 'signals')
@@ -94,6 +101,6 @@ end
 
 local flow = flow_to_continue(task)
 local goes_on = not flow or continue_flow(flow, task)
-if flow then get_flows().continue_retry(flow) end
+if flow then flows.continue_retry(flow) end
 flush_changes()
 return goes_on and 'ok' or 'ok ' .. flow

@@ -9,3 +9,5 @@ local TIME = redis.call('TIME')
 local now_us = tonumber(TIME[1]) * 1000000 + tonumber(TIME[2])
 local now = math.floor(now_us / 1000)
 local now_text = string.format('%d', now)
+
+return { now_us = now_us, now = now, now_text = now_text }

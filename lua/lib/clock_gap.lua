@@ -6,7 +6,8 @@ record is old, either the clock jumped forward or Redis was down, and no lease c
 Scripts check the record themselves before they expire a lease, because no worker or supervisor may
 have noticed the gap yet.
 ]]
---- @include lib/clock
+--- @import now, now_text from lib/clock
+
 -- Returns when Redis last came back from an outage or its clock last jumped, or 0 if neither
 -- happened.
 local function last_gap_ms()
@@ -32,3 +33,5 @@ local function as_past_ms(at_ms)
   local gap_ms = last_gap_ms()
   return gap_ms > 0 and gap_ms or now
 end
+
+return { last_gap_ms = last_gap_ms, as_past_ms = as_past_ms }

@@ -4,7 +4,8 @@ lib/crashes: remembers which processes have crashed lately, for `coordq doctor` 
 The ZSET crashes maps each process name to the time of its crash. The stream of events cannot
 answer this question, because a busy fleet overwrites that stream within seconds.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local CRASHES_KEPT = 1000
 local CRASHES_KEPT_MS = 3600000
 
@@ -14,3 +15,5 @@ local function record_crash(name)
   redis.pcall('ZREMRANGEBYRANK', key, 0, -CRASHES_KEPT - 1)
   redis.pcall('PEXPIRE', key, CRASHES_KEPT_MS)
 end
+
+return { record_crash = record_crash }

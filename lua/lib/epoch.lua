@@ -12,8 +12,12 @@ time. Epochs are based on the clock, so this rejects all earlier leaders until a
 If leaders are elected through an external consensus store, only the exact epoch that
 supervisor/confirm_leader has stored may write.
 ]]
---- @include lib/clock
---- @include supervisor/lib/election_mode
+--- @import now_us from lib/clock
+--- @import read_info from lib/server_info
+
+-- The HASH that supervisor/lib/election_mode describes.
+local BINDING_KEY = KEYS[1] .. 'store-binding'
+
 -- The largest valid epoch: 100 years from now, in microseconds. A cap is needed because Lua numbers
 -- are exact only up to 2^53. The cap advances with the clock, so the next leader can always get a
 -- higher epoch.
@@ -31,7 +35,6 @@ end
 
 -- Returns a string that changes whenever the server restarts (run_id) or is promoted (replid2).
 local function server_identity()
-  --- @include lib/server_info
   local info = read_info('server', 'replication')
   local run = string.match(info, 'run_id:(%x+)') or ''
   return run .. (string.match(info, 'master_replid2:(%x+)') or '')
@@ -68,3 +71,10 @@ local function stale_epoch_error(epoch)
   if tonumber(epoch) > current then redis.call('SET', KEYS[1] .. 'epoch', epoch) end
   return nil
 end
+
+return {
+  BINDING_KEY = BINDING_KEY,
+  invalid_epoch_error = invalid_epoch_error,
+  current_epoch = current_epoch,
+  stale_epoch_error = stale_epoch_error,
+}

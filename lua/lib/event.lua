@@ -15,8 +15,6 @@ and the script continues.
 
 coordq/work/tasks/events/model.py parses the stream entries by position.
 ]]
--- Must match STREAM_MAX in coordq/coordination/memory/work_history/event_recorder.py.
-local EVENT_ENTRIES_MAX = '8192'
 local event_what, event_queue, event_name, event_detail, event_stem, event_items
 
 local function write_events()
@@ -31,7 +29,16 @@ local function write_events()
     .. event_detail
     .. '\n'
     .. table.concat(event_items, ' ')
-  redis.pcall('XADD', stream, 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', ENTRY_FIELD.EVENTS, encoded)
+  redis.pcall(
+    'XADD',
+    stream,
+    'MAXLEN',
+    '~',
+    'TASKS.EVENT_ENTRIES_MAX',
+    '*',
+    ENTRY_FIELD.EVENTS,
+    encoded
+  )
   event_what = nil
 end
 
@@ -61,3 +68,5 @@ local function add_event(id, what, task, detail)
   event_items[#event_items + 1] = task.fence == '0' and task.version == 1 and sign .. id
     or sign .. id .. ',' .. task.version .. ',' .. task.fence
 end
+
+return { write_events = write_events, add_event = add_event }

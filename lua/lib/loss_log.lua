@@ -18,3 +18,5 @@ local function log_loss(owner, what)
   redis.call('ZINCRBY', key, '1', line)
   redis.call('PEXPIRE', key, KEEP_MS)
 end
+
+return { log_loss = log_loss }

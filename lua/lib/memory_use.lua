@@ -1,10 +1,11 @@
 --[[
 lib/memory_use: reports how close Redis is to maxmemory.
 ]]
+--- @import read_info from lib/server_info
+
 -- Returns the bytes that count towards maxmemory, and maxmemory. Both are 0 if the server has no
 -- limit, or does not report it.
 local function read_memory_use()
-  --- @include lib/server_info
   local info = read_info('memory')
   local function field(name)
     return tonumber(string.match(info, '\n' .. name .. ':(%d+)') or 0)
@@ -23,3 +24,9 @@ end
 local function is_nearly_full()
   return bytes_above(FILL_LEVEL.NEARLY_FULL) > 0
 end
+
+return {
+  read_memory_use = read_memory_use,
+  bytes_above = bytes_above,
+  is_nearly_full = is_nearly_full,
+}

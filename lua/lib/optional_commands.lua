@@ -17,3 +17,5 @@ local function try(...)
   if type(reply) == 'table' and reply.err then return nil end
   return reply
 end
+
+return { is_allowed = is_allowed, try = try }

@@ -1,15 +1,16 @@
 --[[
 lib/outage: gives the holders of claims and messages time to come back after an outage of Redis.
 
-Redis cannot notice that it was paused, replaced or unreachable. But workers and the leader call it
-regularly, so a long silence of all of them is taken for an outage. The first script that might
-take something over after such a silence begins a grace period instead.
+Redis cannot notice that it was paused, replaced or unreachable. But workers, the leader and idle
+outside agents call it regularly, so a long silence of all of them is taken for an outage. The first
+script that might take something over after such a silence begins a grace period instead.
 
   STRING reclaim-grace  exists during the grace period, which lasts one lease
   HASH outage           `since` and `until` bound the last silence. `watched` is the time of the
-                        last call of tasks/watch_leases
+                        last regular call that was no heartbeat
 ]]
---- @include lib/clock
+--- @import now, now_text from lib/clock
+
 -- Returns how long the lease of a worker lasts, given the time of its last heartbeat.
 local function lease_length_ms(worker, heartbeat_ms)
   local ends_ms = worker and redis.call('ZSCORE', KEYS[1] .. 'worker-leases', worker)
@@ -39,3 +40,13 @@ local function detect_outage()
   redis.call('SET', KEYS[1] .. 'reclaim-grace', '1', 'PX', string.format('%d', lease_ms))
   return heard_ms, now, heartbeat_ms
 end
+
+-- Records that Redis is up, for a caller that will call again within a second or two.
+local function watch_for_outage()
+  local key = KEYS[1] .. 'outage'
+  redis.call('PERSIST', key) -- See above.
+  detect_outage()
+  redis.call('HSET', key, 'watched', now_text)
+end
+
+return { detect_outage = detect_outage, watch_for_outage = watch_for_outage }

@@ -4,7 +4,8 @@ lib/pages: reads large keys over several calls, each limited by the work budget 
 A client passes the cursor "" in its first call, and then each returned cursor, until the script
 returns "" again. Use scan_members for a SET, HASH or ZSET, and read_entries for a STREAM.
 ]]
---- @include lib/work
+--- @import spend_work, work_left from lib/work
+
 -- Decodes a cursor, which is JSON, into the state table for scan_members.
 local function read_cursor(cursor)
   return cursor and cursor ~= '' and cjson.decode(cursor) or {}
@@ -23,7 +24,7 @@ local function scan_members(command, key, state, each)
   local pending = state.pending or {}
   state.pending = pending
   while #pending > 0 or state.cursor ~= '0' do
-    if work_left <= 0 then return true end
+    if work_left() <= 0 then return true end
     if #pending > 0 then
       state.inner = state.inner or {}
       spend_work(STEP_COST)
@@ -50,7 +51,7 @@ local function read_entries(command, key, cursor, from, limit)
     limit, from = string.match(cursor, '^(%d+) (.+)$')
   end
   for left = tonumber(limit), 1, -1 do
-    if work_left <= 0 then return left .. ' ' .. from, entries end
+    if work_left() <= 0 then return left .. ' ' .. from, entries end
     -- Read one entry at a time, since entries can be large.
     local entry = redis.call(command, key, from, to, 'COUNT', '1')[1]
     if not entry then break end
@@ -62,3 +63,5 @@ local function read_entries(command, key, cursor, from, limit)
   end
   return '', entries
 end
+
+return { read_cursor = read_cursor, scan_members = scan_members, read_entries = read_entries }

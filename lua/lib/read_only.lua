@@ -14,3 +14,5 @@ local function read_only_error(on_full)
   local why = redis.call('GET', KEYS[1] .. 'read-only')
   return why and redis.error_reply('STOPPED ' .. why) or nil
 end
+
+return { read_only_error = read_only_error }

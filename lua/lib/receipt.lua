@@ -9,6 +9,8 @@ A script opts in with the line "--- @once", and the loader passes its body to ru
 appends a nonce to the arguments, using a new nonce for each call and each page. STRING
 receipt:<nonce> holds the reply as JSON. Errors are not stored, so a failed call runs again.
 ]]
+--- @import count_change from lib/count_change
+
 -- Encodes a reply as JSON. cjson alone would round numbers to 14 digits.
 local function encode_reply(value)
   if type(value) == 'number' then return string.format('%d', value) end
@@ -29,6 +31,8 @@ local function run_once(arguments, run)
   -- Ignore an OOM error. It can occur only if the script has written nothing, and then a retry may
   -- safely run again.
   redis.pcall('SET', key, encode_reply(reply), 'PX', REPEAT.WINDOW_MS)
-  --- @include lib/count_change
+  count_change()
   return reply
 end
+
+return { run_once = run_once }

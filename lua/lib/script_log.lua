@@ -15,3 +15,5 @@ local function log_error(entry)
   redis.call('LTRIM', key, 0, ENTRIES_MAX - 1)
   redis.call('RPUSH', key, cjson.encode({ message = message }))
 end
+
+return { log_error = log_error }

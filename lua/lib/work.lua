@@ -5,16 +5,22 @@ One unit of work is about one Redis command plus the surrounding Lua code, or 3 
 The constants in WORK (coordq/engine/codes.py) give the cost of copying bytes and of changing a
 task's state.
 
-Other files read `work_left`, and change it only with the functions below. When it is 0 or less,
-they leave the rest to a later call, through a cursor or a member of ZSET due.
+When `work_left()` is 0 or less, callers leave the rest to a later call, through a cursor or a
+member of ZSET due.
 ]]
-local work_left = WORK.PER_CALL
+local left = WORK.PER_CALL
+
+local function work_left()
+  return left
+end
 
 local function spend_work(amount)
-  work_left = work_left - amount
+  left = left - amount
 end
 
 -- Sets the work budget for the next phase of a call, for example to guarantee some progress.
 local function set_work_left(amount)
-  work_left = amount
+  left = amount
 end
+
+return { work_left = work_left, spend_work = spend_work, set_work_left = set_work_left }

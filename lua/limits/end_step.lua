@@ -22,17 +22,22 @@ Returns  always 1
 
 Repeating the call is safe: the cost is recorded once, and the pause only ends slightly later.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/promote
+--- @import now from lib/clock
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/shared_limits as shared
+--- @import limits/lib/step_limits as steps
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import promote from tasks/lib/promote
+--- @import add_markers from tasks/lib/ready_lists
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local limits = get_limits()
 local spent = cjson.decode(ARG.spent)
 -- Pause first, so that the released permits are not granted to other steps.
 if ARG.paused ~= '' then
   limits.pause(ARG.paused, now + ARG.pause_ms)
-  limits.shared().spread_pause(ARG.paused, now + ARG.pause_ms)
+  shared.spread_pause(ARG.paused, now + ARG.pause_ms)
   -- Do not refund the step's units, even though it spent nothing. The external API rejected the
   -- call, so the API has less quota left than our token bucket shows. A refund would keep the
   -- bucket too full, and cause many more rejections.
@@ -40,8 +45,8 @@ if ARG.paused ~= '' then
     spent[ARG.paused] = nil
   end
 end
-if ARG.ticket ~= '' then limits.steps().finish(ARG.ticket, ARG.fence, {}) end
-limits.steps().finish(ARG.permit, ARG.fence, spent)
+if ARG.ticket ~= '' then steps.finish(ARG.ticket, ARG.fence, {}) end
+steps.finish(ARG.permit, ARG.fence, spent)
 if limits.next_wake_ms then
   promote()
   add_markers(ARG.queue, '*', 1) -- Wake an idle worker, so that it learns the new due time.

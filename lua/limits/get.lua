@@ -21,7 +21,9 @@ Returns  the current time, followed by one row per limiter:
 Without arguments, the reply is {limiter, ...}: the names of up to 1,000 limiters that are set,
 paused or have waiting tasks.
 ]]
---- @include tasks/lib/finalize_task
+--- @import now from lib/clock
+--- @import limits/lib/limit_state as limits
+
 local LIMITERS_MAX = 1000
 
 local function all_limiters()
@@ -45,6 +47,6 @@ end
 if #ARGV == 0 then return all_limiters() end
 local reply = { now }
 for _, limiter in ipairs(ARGV) do
-  reply[#reply + 1] = get_limits().describe(limiter)
+  reply[#reply + 1] = limits.describe(limiter)
 end
 return reply

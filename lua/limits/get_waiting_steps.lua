@@ -10,12 +10,13 @@ Returns  one row per step: {key, position, ...}. `key` identifies the step withi
          `position` is the number of steps ahead of it. The remaining values describe the limiter,
          like a row of limits/get.
 ]]
---- @include limits/lib/limit_state
-local limits = get_limits()
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/step_limits as steps
+
 local fields = redis.call('HRANDFIELD', KEYS[1] .. 'waiting-steps:' .. ARG.id, 5, 'WITHVALUES')
 local reply = {}
 for at = 1, #fields, 2 do
-  local limiter, position = limits.steps().find_waiting(fields[at])
+  local limiter, position = steps.find_waiting(fields[at])
   if limiter then
     reply[#reply + 1] = { fields[at + 1], position, unpack(limits.describe(limiter)) }
   end

@@ -13,8 +13,9 @@ Returns  {} on success. If "check" finds a task that cannot be ordered, returns 
 
 Call limits/release_waiting afterwards, because a waiting task may now be first in its sequence.
 ]]
---- @include limits/lib/ordered_keys
---- @include tasks/lib/record
+--- @import give_late_place, has_place, ordered_key_of from limits/lib/ordered_keys
+--- @import has_ended, load_record from tasks/lib/record
+
 local is_check = ARG.mode == 'check'
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.

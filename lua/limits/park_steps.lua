@@ -12,12 +12,14 @@ ARGV[2...] tickets  the IDs of up to 25 waiting steps; see limits/lib/step_limit
 
 Returns  always 1
 ]]
---- @include tasks/lib/finalize_task
+--- @import limits/lib/step_limits as steps
+--- @import flush_changes from tasks/lib/finalize_task
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for at = ARG_INDEX.tickets, #ARGV do
-  get_limits().steps().park(ARGV[at], ARG.fence)
+  steps.park(ARGV[at], ARG.fence)
 end
 flush_changes()
 return 1

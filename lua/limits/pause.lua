@@ -13,19 +13,23 @@ existing one. Waiting tasks wake when the pause expires. After resuming a whole 
 limits/release_waiting to wake the tasks that wait for its individual keys.
 ]]
 --- @once
---- @include tasks/lib/finalize_task
+--- @import now from lib/clock
+--- @import write_events from lib/event
+--- @import limits/lib/limit_state as limits
+--- @import write_counters from tasks/lib/queue
+
 local limiter = ARG.limiter
 local ms = tonumber(ARG.ms)
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'pauses')
 if ms == 0 then
-  get_limits().resume(limiter)
+  limits.resume(limiter)
 else
-  get_limits().pause(limiter, ms < 0 and get_limits().FOREVER or now + ms)
+  limits.pause(limiter, ms < 0 and limits.FOREVER or now + ms)
 end
 write_counters()
 write_events()
 local until_ms = tonumber(redis.call('ZSCORE', KEYS[1] .. 'pauses', limiter) or 0)
-if until_ms >= get_limits().FOREVER then return -1 end
+if until_ms >= limits.FOREVER then return -1 end
 return math.max(0, until_ms - now)

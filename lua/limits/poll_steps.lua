@@ -12,14 +12,14 @@ Returns  {ticket, ...}  the IDs of up to 100 steps, each returned once. These st
 If the reply is lost, the steps ask again later on their own. The script also fires due timers.
 Claims normally do that, but a worker makes no claims while all its slots hold waiting steps.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import promote from tasks/lib/promote
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
--- Include the libraries only if a timer is due, because defining their functions takes time.
 if redis.call('ZCOUNT', KEYS[1] .. 'due', '-inf', now) > 0 then
-  --- @include tasks/lib/finalize_task
-  --- @include tasks/lib/promote
   promote()
   flush_changes()
 end

@@ -17,7 +17,7 @@ A limit that becomes ordered stays in SET limits-to-order until a client has ord
 tasks with limits/order_tasks. This lets a later call finish the job after an interruption.
 ]]
 --- @once
---- @include lib/layout
+--- @guard layout_error from lib/layout
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'limits')
@@ -35,5 +35,12 @@ else
   redis.call('SREM', KEYS[1] .. 'ordered-limits', ARG.name)
   redis.call('SREM', KEYS[1] .. 'limits-to-order', ARG.name)
 end
-if ARG.text == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARG.name) end
+if ARG.text == '' then
+  -- Tasks wait for a limit that was never set, but not for one that was deleted. Without its own
+  -- definition, a key such as "api:acme" follows the limit "api".
+  local is_general = not string.find(ARG.name, ':', 1, true)
+  if is_general and stored ~= '' then redis.call('SADD', KEYS[1] .. 'lifted-limits', ARG.name) end
+  return redis.call('HDEL', KEYS[1] .. 'limits', ARG.name)
+end
+redis.call('SREM', KEYS[1] .. 'lifted-limits', ARG.name)
 return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARG.name, ARG.text)

@@ -10,6 +10,7 @@ Returns  the budget's new cap and the amount spent, as the strings {cap, spent}.
          task does not exist or has no budget.
 ]]
 --- @once
---- @include lib/reserve
---- @include limits/lib/update_budget
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import update_budget from limits/lib/update_budget
+
 return update_budget(ARG.id, 'cap', tonumber(ARG.cap))

@@ -9,6 +9,7 @@ ARGV[2]  total     the run's total spending so far; only the increase is charged
 
 Returns  always 1
 ]]
---- @include limits/lib/charge_spending
+--- @import charge_spending from limits/lib/charge_spending
+
 charge_spending(ARG.member, tonumber(ARG.total))
 return 1

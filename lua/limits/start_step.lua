@@ -26,9 +26,8 @@ ARGV[1]  request   a JSON object with these fields (limits/lib/step_limits expla
          is_reserved   whether the task has reserved its own cost from this limiter
 
 Returns  one of:
-         {"granted", alone, limiter, ...}  The step may start. `alone` is 1 if it has the only
-                                           permit of a limit. The reply lists any of its limiters
-                                           for which no limit is set.
+         {"granted", alone}                The step may start. `alone` is 1 if it has the only
+                                           permit of a limit.
          {"wait", limiter, wait_ms, stay}  The step must wait. `wait_ms` is an estimate, and may be
                                            0. `stay` is 1 if the worker should not end the run
                                            during the wait.
@@ -41,14 +40,18 @@ Returns  one of:
 
 Repeating a granted request returns "granted" again, and charges nothing.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/promote
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/step_limits as steps
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import promote from tasks/lib/promote
+--- @import add_markers from tasks/lib/ready_lists
+
 -- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
 -- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local request = cjson.decode(ARG.request)
-local reply = get_limits().steps().start(request)
-if get_limits().next_wake_ms then
+local reply = steps.start(request)
+if limits.next_wake_ms then
   promote() -- Fire the due timers, which wake the next waiting steps.
   add_markers(request.queue, '*', 1) -- Wake an idle worker, so that it learns the next due time.
 end

@@ -12,7 +12,8 @@ Returns  the budget's cap and the amount spent, as the strings {cap, spent}. Ret
          does not exist or has no budget.
 
 See limits/lib/budget. The task's record, and with it the budget, is kept for as long as any of the
-task's descendants can run; see tasks/lib/spawn.
+task's descendants can run; see journal/lib/spawn.
 ]]
---- @include limits/lib/update_budget
+--- @import update_budget from limits/lib/update_budget
+
 return update_budget(ARG.id, ARG.field, tonumber(ARG.units))

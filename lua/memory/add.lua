@@ -26,6 +26,7 @@ ARGV[10] supersedes  the ID of an older entry that this one replaces, or '' if t
 ARGV[11] tier_max    the maximum number of entries in each of the hot and warm tiers
 ARGV[12] bytes_max   the maximum total size of all hot and warm bodies and vectors
 ARGV[13] tags_max    the maximum number of tags per entry
+ARGV[14] former_id   the ID under which 0.5.0 would have stored the entry, or '' to ignore it
 
 Returns  {'ok', new, state, body, warm, bytes, used, limit}
          new       1 if the entry was created, or 0 if it already existed
@@ -40,9 +41,11 @@ Returns  {'ok', new, state, body, warm, bytes, used, limit}
          {'full', tier}              the entry would exceed `tier_max` or `bytes_max`
          {'maxmemory', limit, tier}  the entry would exceed `limit`
          {'tags'}                    the entry would have too many tags
+         {'former'}                  `former_id` exists, and may be the same entry
          {'missing'}                 the entry to supersede does not exist
          {'superseded', by}          the entry to supersede was already replaced by the entry `by`
 ]]
---- @include lib/reserve
---- @include memory/lib/memory_add
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import add_entry, read_addition from memory/lib/memory_add
+
 return add_entry(read_addition(ARGV, ARG_INDEX.nonce))

@@ -12,7 +12,8 @@ ARGV[4]  shown       the store's URL without credentials
 
 Returns  1 if the fleet now uses the caller's store, otherwise 0
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 local key = KEYS[1] .. 'memory:store'

@@ -6,5 +6,6 @@ KEYS[1]  root        prefix of every key of the shard
 
 Returns  the number of entries removed. If it is 50, call again, because more may remain.
 ]]
---- @include memory/lib/memory
+--- @import memory/lib/memory as memory
+
 return memory.expire(50)

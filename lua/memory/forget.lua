@@ -19,7 +19,9 @@ Returns  {found, since_us}
          since_us    a time in microseconds before the deletion began. All of its tombstones have a
                      higher score in ZSET memory:forgotten.
 ]]
---- @include memory/lib/memory
+--- @import now_us from lib/clock
+--- @import memory/lib/memory as memory
+
 local ERASE_MAX = 20
 local CALL_AGAIN = -1
 local nonce = ARG.nonce

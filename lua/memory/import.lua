@@ -17,13 +17,16 @@ ARGV[4]  uses        how many times a search returned the entry
 ARGV[5]  used_ms     the time of the last use, or 0 for now
 ARGV[6]  expires_ms  the expiry time, or 0 for none
 ARGV[7]  superseded_by  the successor's ID, or ''; ignored if that entry does not exist
-ARGV[8...] addition  the 13 arguments of memory/add
+ARGV[8...] addition  the 14 arguments of memory/add
 
 Returns  the reply of memory/add, or one of these if the entry was not stored:
          {'expired'}      the entry has already expired
          {'known', tier}  the entry already exists in this tier
 ]]
---- @include memory/lib/memory_add
+--- @import now from lib/clock
+--- @import memory/lib/memory as memory
+--- @import add_entry, read_addition from memory/lib/memory_add
+
 local addition = read_addition(ARGV, ARG_INDEX.addition)
 local id = addition.id
 local expires_ms = tonumber(ARG.expires_ms)

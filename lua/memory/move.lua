@@ -12,7 +12,7 @@ ARGV[2]  identity    the identity of the caller's cold store. The script does no
                      uses a different store.
 ARGV[3]  action      'archive': makes an entry cold, after the caller has copied it to the cold
                      store. Without a cold store (identity 'redis'), its body stays in Redis
-                     'drop': deletes an entry that is evicted, or has a tombstone in the cold store
+                     'drop': deletes an entry that has a tombstone in the cold store
                      'purge': deletes a tombstone that was copied to the cold store
                      'review': removes an entry that the leader has reviewed from memory:review
 ARGV[4...] entries   three values for each of up to 50 entries: the ID, version and use count that
@@ -20,8 +20,9 @@ ARGV[4...] entries   three values for each of up to 50 entries: the ID, version 
 
 Returns  the number of entries to which the action was applied
 ]]
---- @include lib/epoch
---- @include memory/lib/memory
+--- @import stale_epoch_error from lib/epoch
+--- @import memory/lib/memory as memory
+
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 local root = memory.root
@@ -50,8 +51,5 @@ end
 for at = ARG_INDEX.entries, #ARGV, 3 do
   local id, version, uses = unpack(ARGV, at, at + 2)
   if move(id, tonumber(version), tonumber(uses)) then changed = changed + 1 end
-end
-if action == 'drop' and in_redis and changed > 0 then
-  redis.pcall('HINCRBY', root .. 'totals', 'dropped', changed)
 end
 return changed

@@ -13,8 +13,10 @@ ARGV[6]  vector      the entry's packed embedding vectors, or '' if it has none
 
 Returns  1 if the entry was promoted; 0 if it has changed or would exceed memory.limit()
 ]]
---- @include lib/epoch
---- @include memory/lib/memory
+--- @import now_us from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import memory/lib/memory as memory
+
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 local root = memory.root

@@ -10,7 +10,8 @@ Returns  one row {id, state, body, vector, embedder} per ID, in order; see memor
          value that is not in Redis is ''. The reply stops once it reaches 256 KiB, so the caller
          may have to ask again for the remaining IDs.
 ]]
---- @include memory/lib/memory
+--- @import memory/lib/memory as memory
+
 local rows = {}
 local bytes = 0
 for at, id in ipairs(ARGV) do

@@ -18,7 +18,8 @@ Returns  {status, cursor, ids}
                      'more' if the caller should call again
                      'lost' if the given cursor was not found; the new cursor is the newest change
 ]]
---- @include memory/lib/memory
+--- @import memory/lib/memory as memory
+
 local PAGE = 500
 local EXPIRE_MAX = 50
 -- Use pcall, so that searches still work on a server that rejects writes.

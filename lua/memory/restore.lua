@@ -15,8 +15,10 @@ ARGV[4...] entries   the ID and encoded metadata of each of up to 50 entries; se
 
 Returns  how many were restored
 ]]
---- @include lib/epoch
---- @include memory/lib/memory
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import memory/lib/memory as memory
+
 local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 if now > tonumber(ARG.deadline_ms) then return 0 end

@@ -10,7 +10,8 @@ ARGV[2...] vectors   the ID and the packed vector of each of up to 50 entries
 Returns  0 on success. If the vectors would exceed the memory limit, stores nothing and returns that
          limit in bytes
 ]]
---- @include memory/lib/memory
+--- @import memory/lib/memory as memory
+
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
 for at = ARG_INDEX.vectors, #ARGV, 2 do
   local id, vector = ARGV[at], ARGV[at + 1]

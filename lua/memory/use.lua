@@ -20,7 +20,9 @@ Returns  the results that are still valid, in their original order, as {{id, sta
          is the entry's current metadata (see memory/lib/memory). It is '' if the entry was found in
          the cold store, but Redis has lost its metadata.
 ]]
---- @include memory/lib/memory
+--- @import now, now_us from lib/clock
+--- @import memory/lib/memory as memory
+
 local nonce = ARG.nonce
 local limit = tonumber(ARG.limit)
 local rows = {}

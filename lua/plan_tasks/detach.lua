@@ -11,9 +11,10 @@ ARGV[4]  removed   "1" if the item was removed from the plan, or "" if it is sti
 Returns  1, whether or not a task was unlinked. If the fleet is read-only and `removed` is "", the
          script changes nothing and fails with the error STOPPED <who and why>.
 ]]
---- @include lib/reserve
---- @include lib/read_only
---- @include plan_tasks/lib/item_tasks
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import read_only_error from lib/read_only
+--- @import item_task_of, item_tasks_key, removed_key, starts_key from plan_tasks/lib/item_tasks
+
 local refused = ARG.removed == '' and read_only_error()
 if refused then return refused end
 local REMEMBERED_S = 86400

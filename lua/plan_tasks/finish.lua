@@ -9,7 +9,9 @@ ARGV[3]  seen      the plan's change counter at the time when the driver found a
 
 Returns  1 on success, or 0 if the plan has changed or has another driver (nothing is written)
 ]]
---- @include plans/lib/expiry
+--- @import start_retention from plans/lib/expiry
+--- @import load_plan, plan_number from plans/lib/plan
+
 local plan = load_plan(ARG.plan)
 if plan.driver ~= ARG.id or plan_number(plan, 'changes') ~= tonumber(ARG.seen) then return 0 end
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script

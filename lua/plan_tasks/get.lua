@@ -16,7 +16,8 @@ Returns  a list with {item, entry, outcome, status, progress, due_ms, cost} for 
 
 A value that does not exist is returned as "".
 ]]
---- @include plan_tasks/lib/item_tasks
+--- @import item_task_of, item_tasks_key from plan_tasks/lib/item_tasks
+
 local function text_of(value)
   return type(value) == 'string' and value or ''
 end

@@ -11,7 +11,7 @@ ARGV[5]  order_version  the plan's `order_version` field ("" if unset), read bef
                         decided that the item is ready. It reveals later changes to dependencies
 ARGV[6]  own_ttl   "1" if the user chose the result TTL, or "" to delete the result with the plan
 ARGV[7]  tenant    the task's tenant, or ""
-ARGV[8]  spawn     a spawn request (see tasks/lib/spawn) if the caller is a running task, else ""
+ARGV[8]  spawn     a spawn request (see journal/lib/spawn) if the caller is a running task, else ""
 ARGV[9]  on_full   what to do if the queue is full, as in tasks/enqueue
 ARGV[10...] groups  the task to create, in the format of tasks/enqueue. It must have no unique key
 
@@ -24,11 +24,13 @@ Returns  the reply of tasks/enqueue or tasks/spawn, or one of these if nothing w
          limits/lib/ordered_keys)
 ]]
 --- @once
---- @include lib/reserve
---- @include tasks/lib/spawn
---- @include lib/read_only
---- @include tasks/lib/create_tasks
---- @include plan_tasks/lib/item_tasks
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import spawn_child from journal/lib/spawn
+--- @import refuse_start, remember_task, store_item_task from plan_tasks/lib/item_tasks
+--- @import create_tasks, read_groups from tasks/lib/create_tasks
+
 local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
   or read_only_error(ARG.on_full)
 if refused then return refused end

@@ -16,12 +16,11 @@ until the plan has been trimmed (compacted into a new snapshot) twice. Before a 
 plan, it reports all remaining conflicts again. The 101st conflict within a minute emits the event
 plan-conflicts-frequent.
 ]]
---- @include lib/reserve
---- @include plans/lib/plan
---- @include lib/event
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+--- @import CONFLICT_IDS_MAX, load_plan, plan_number, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
--- Must match CONFLICTS_KEPT in coordq/coordination/plans/replication/storage.py.
-local KEPT = 1000
 local KEPT_BYTES = 400000
 local FREQUENT = 100
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return nil end
@@ -44,7 +43,7 @@ for at = ARG_INDEX.conflicts, #ARGV, 2 do
   end
 end
 if added == 0 then return nil end
-while length > KEPT or (bytes > KEPT_BYTES and length > added) do
+while length > PLANS.CONFLICTS_KEPT or (bytes > KEPT_BYTES and length > added) do
   length = length - 1
   bytes = bytes - #redis.call('LPOP', list)
 end
@@ -63,7 +62,7 @@ local function count_recent()
   if before > FREQUENT or recent <= FREQUENT then return end
   local key = KEYS[1] .. 'events'
   local event = 'plan-conflicts-frequent - - more than 100 in a minute\n' .. ARG.name
-  redis.pcall('XADD', key, 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', ENTRY_FIELD.EVENTS, event)
+  redis.pcall('XADD', key, 'MAXLEN', '~', 'TASKS.EVENT_ENTRIES_MAX', '*', ENTRY_FIELD.EVENTS, event)
 end
 
 local total = plan_number(plan, 'conflicts') + added

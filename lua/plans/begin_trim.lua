@@ -15,9 +15,11 @@ Returns  1 if the caller should write the snapshot; 0 if another client is doing
 The chosen client gets a short lease, which only avoids duplicate work. Once it expires, another
 client may start too, and the first to finish wins.
 ]]
---- @include lib/reserve
---- @include plans/lib/plan
---- @include lib/read_only
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import TRIM_LEASE_MS, load_plan, plan_number, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end
 local left_ms = plan_number(plan, 'trim_until') - now

@@ -14,9 +14,9 @@ Returns  1 if the digest differs from the first digest that was reported for thi
 
 The first difference at a position emits the event plan-diverged.
 ]]
---- @include lib/reserve
---- @include plans/lib/plan
---- @include lib/event
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import last_position, load_plan from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 if not plan.id or last_position(plan) ~= ARG.position then return 0 end
 if plan.digest_position ~= ARG.position or not plan.digest then
@@ -36,7 +36,7 @@ if plan.digest_reported ~= ARG.position then
   local second = ARG.by .. ' has ' .. string.sub(ARG.digest, 1, 12)
   local event = 'plan-diverged - - ' .. first .. ', ' .. second .. '\n' .. ARG.name
   local key = KEYS[1] .. 'events'
-  redis.pcall('XADD', key, 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', ENTRY_FIELD.EVENTS, event)
+  redis.pcall('XADD', key, 'MAXLEN', '~', 'TASKS.EVENT_ENTRIES_MAX', '*', ENTRY_FIELD.EVENTS, event)
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event plan-diverged', 1)
 end
 return 1

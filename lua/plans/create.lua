@@ -16,9 +16,12 @@ Returns  the stored settings, {trim_after, window_ms, retention_ms}, where 0 mea
 A plan that was deleted is not created again with the same id.
 ]]
 --- @once
---- @include lib/layout
---- @include plans/lib/expiry
---- @include lib/read_only
+--- @guard layout_error from lib/layout
+--- @import now from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import start_retention from plans/lib/expiry
+--- @import load_plan, plan_number, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 if not plan.id then
   if ARG.id == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then

@@ -16,8 +16,9 @@ The caller must then call plans/free_results.
 The plan ID is remembered for 90 days, so that a client can tell a deleted plan from one that Redis
 has lost.
 ]]
---- @include plans/lib/plan
---- @include plan_tasks/lib/plan_changed
+--- @import note_plan_change from plan_tasks/lib/plan_changed
+--- @import load_plan from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARG.id then return nil end

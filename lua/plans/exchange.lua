@@ -32,11 +32,13 @@ Returns  {"deleted"} or {"missing"} if the plan does not exist. Otherwise:
 A retried call finds its own delta in the page and stores nothing. If the delta lies beyond the
 page, the call stores a duplicate, which replicas ignore.
 ]]
---- @include lib/layout
---- @include plans/lib/plan
---- @include lib/read_only
---- @include plan_tasks/lib/item_events
---- @include plan_tasks/lib/plan_changed
+--- @guard layout_error from lib/layout
+--- @import now from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import plan_tasks/lib/item_events as item_events
+--- @import note_plan_change from plan_tasks/lib/plan_changed
+--- @import append_delta, last_position, load_plan, plan_number, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 local PAGE_ENTRIES = 256
 local PAGE_BYTES = 262144
@@ -46,15 +48,12 @@ if plan.id ~= ARG.id then
   if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then return { 'deleted' } end
   if not plan.id then return { 'missing' } end
 end
--- The position before the stream's first entry. Must match START in
--- coordq/coordination/plans/calls.py.
-local START = '0-0'
 local last = last_position(plan)
 
 -- Returns why the caller must read the stream from its start, or nil.
 local function reason_to_restart()
   if (plan.snapshot or '') ~= ARG.base then return 'trimmed' end
-  if ARG.known == last or ARG.known == START then return nil end
+  if ARG.known == last or ARG.known == PLANS.START then return nil end
   if #redis.call('XRANGE', plan.deltas_key, ARG.known, ARG.known) == 0 then return 'lost' end
   return nil
 end
@@ -126,7 +125,7 @@ local function reply(status, page, position)
 end
 
 local reason = reason_to_restart()
-if reason then return reply(reason, read_page(START, '')) end
+if reason then return reply(reason, read_page(PLANS.START, '')) end
 local page, position, has_own = read_page(ARG.after, ARG.delta)
 if has_own then return reply('stored', page, position) end
 if ARG.delta == '' or plan.sealed then return reply('read', page, position) end

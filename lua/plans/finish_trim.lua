@@ -20,7 +20,10 @@ Redis keeps the IDs of reported conflicts, so that each conflict is stored only 
 fewer IDs than `conflicts`, a failover has lost some. The snapshot is then rejected too, because
 conflicts with lost IDs would be stored a second time after the trim.
 ]]
---- @include plans/lib/plan
+--- @import now from lib/clock
+--- @import CONFLICT_IDS_MAX, append_delta, last_position, load_plan from plans/lib/plan
+--- @import plan_number, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 if plan.snapshot == ARG.snapshot then return 1 end
 local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot

@@ -10,9 +10,12 @@ Returns  1 if the caller should call again, or 0 if no results are left
 SET plans:deleted lists the deleted plans, and SET plan-deleted-tasks:<plan_id> lists their tasks.
 tasks/lib/retention keeps a result for as long as another task needs it.
 ]]
---- @include lib/work
---- @include tasks/lib/finalize_task
---- @include tasks/lib/replace_spec
+--- @import spend_work, work_left from lib/work
+--- @import flush_changes, propagate_completions from tasks/lib/finalize_task
+--- @import load_record, option from tasks/lib/record
+--- @import replace_spec, spec_of, with_option from tasks/lib/replace_spec
+--- @import tasks/lib/retention as retention
+
 local index = KEYS[1] .. 'plans:deleted'
 local plan_id = redis.call('SRANDMEMBER', index)
 if not plan_id then return 0 end
@@ -24,7 +27,7 @@ local function free_result(task)
   spend_work(#task.text / WORK.BYTES_PER_UNIT)
   if option(task, OPTION.RESULT_TTL) ~= ARG.item_ttl_s then return end
   if task.state == STATE.SUCCEEDED or task.state == STATE.CANCELLED then
-    return get_retention().delete(task.id)
+    return retention.delete(task.id)
   end
   -- Keep unfinished tasks and dead letters, but give them the ordinary result TTL. Pad the new TTL
   -- with zeros, because changing the record's length would make the queue's byte counter wrong.
@@ -36,7 +39,7 @@ local function free_result(task)
 end
 
 local tasks_key = KEYS[1] .. 'plan-deleted-tasks:' .. plan_id
-while work_left > 0 do
+while work_left() > 0 do
   local id = redis.call('SPOP', tasks_key)
   if not id then
     redis.call('SREM', index, plan_id)

@@ -15,8 +15,10 @@ Returns  1 on success; 0 if the plan was deleted, or already has a newer snapsho
 The chunks expire a minute after the last upload, unless plans/finish_trim makes the snapshot
 current.
 ]]
---- @include lib/reserve
---- @include plans/lib/plan
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+--- @import TRIM_LEASE_MS, load_plan, whole from plans/lib/plan
+
 local plan = load_plan(ARG.name)
 local STAGED_MS = 60000
 if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end

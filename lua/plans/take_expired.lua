@@ -12,8 +12,11 @@ Returns  {until_ms, plans}, where `plans` lists {name, id, finished_at} for each
 This script does not delete the plans. The caller normally does, but it might die first, or find
 that a task still needs the plan. Each returned plan is therefore scheduled for another check.
 ]]
---- @include lib/read_only
---- @include plans/lib/expiry
+--- @import now from lib/clock
+--- @import read_only_error from lib/read_only
+--- @import retention_ms from plans/lib/expiry
+--- @import load_plan, whole from plans/lib/plan
+
 local PAGE = 50
 local CHECK_AGAIN_MS = 3600000
 -- Expire no plans while the fleet is read-only. Users keep a plan from expiring by editing it,

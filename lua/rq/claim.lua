@@ -29,14 +29,19 @@ field coordq_task.
 
 coordq/integrations/rq/calls.py duplicates the format of the entry in RQ's StartedJobRegistry.
 ]]
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import choose_tasks, find_previous_grant, grant_claims from tasks/lib/grant_claims
+--- @import task_bytes from tasks/lib/make_ready
+--- @import promote from tasks/lib/promote
+--- @import change_counter, get_queue_settings from tasks/lib/queue
+--- @import parse_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
+
 local function claim()
-  --- @include tasks/lib/finalize_task
-  --- @include tasks/lib/promote
-  --- @include tasks/lib/grant_claims
   local DROPPED_MAX = 100
   local DESCRIPTION_MAX = 200
-  -- Must match STARTED_S in coordq/integrations/rq/worker/recovery.py.
-  local STARTED_S = 90
   local empty, dropped, not_lists = {}, {}, {}
 
   -- Truncates a string without splitting a UTF-8 character.
@@ -49,7 +54,7 @@ local function claim()
   -- Deletes an RQ job's previous task if that task is a dead letter. The dead letter is obsolete,
   -- because RQ has requeued the job.
   local function delete_dead_letter(id)
-    if id and redis.call('ZSCORE', KEYS[1] .. 'dead', id) then get_retention().delete(id) end
+    if id and redis.call('ZSCORE', KEYS[1] .. 'dead', id) then retention.delete(id) end
   end
 
   local function create_task(job_id, spec, name, started)
@@ -68,7 +73,12 @@ local function claim()
     redis.pcall('HSET', key, 'status', 'started', 'coordq_task', task.id)
     -- Remove the job's TTL, which in RQ applies only while the job is queued.
     redis.call('PERSIST', key)
-    redis.pcall('ZADD', started, math.floor(now / 1000) + STARTED_S, job_id .. ':' .. task.id)
+    redis.pcall(
+      'ZADD',
+      started,
+      math.floor(now / 1000) + TASKS.RQ_STARTED_S,
+      job_id .. ':' .. task.id
+    )
     change_counter(task.queue, 'enqueued', 1)
     change_counter(task.queue, 'ready', 1)
     change_counter(task.queue, 'bytes', task_bytes(task))

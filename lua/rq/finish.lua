@@ -18,7 +18,11 @@ finds that key and does not run the job again.
 
 coordq/integrations/rq/worker/outcomes.py builds the outcome that this script reads.
 ]]
---- @include tasks/lib/finalize_task
+--- @import history/lib/runs as task_runs
+--- @import end_task, flush_changes from tasks/lib/finalize_task
+--- @import change_counter from tasks/lib/queue
+--- @import has_ended, load_record from tasks/lib/record
+
 local id = string.sub(ARG.member, 1, LENGTH.ID)
 local fence = string.sub(ARG.member, LENGTH.ID + 2)
 local task = load_record(id)
@@ -34,7 +38,7 @@ if redis.call('ZREM', KEYS[1] .. 'lease', ARG.member) == 0 then return 'stale' e
 redis.call('UNLINK', key)
 change_counter(task.queue, 'running', -1)
 local reason = state ~= STATE.SUCCEEDED and string.match(body, '"reason":"([^"]*)"') or ''
-get_task_runs().note_run(task, ARG.release, nil, ARG.name)
+task_runs.note_run(task, ARG.release, nil, ARG.name)
 -- If RQ will retry the job, record the run as "retried". The task itself ends as cancelled, because
 -- each RQ retry gets a new task.
 if reason == 'rq-retried' then task.run.outcome = 'retried' end

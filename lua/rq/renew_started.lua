@@ -12,8 +12,9 @@ RQ marks a job as failed when the job's entry in the started registry expires. T
 script checks up to 200 entries that expire within 30 s. If the job's coordq task is ready or
 running, the entry is renewed for 90 s.
 ]]
---- @include lib/clock
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import load_record from tasks/lib/record
+
 local now_s = math.floor(now / 1000)
 local renewed = 0
 for _, entry in ipairs(redis.call('ZRANGEBYSCORE', ARG.started, 0, now_s + 30, 'LIMIT', 0, 200)) do

@@ -17,13 +17,14 @@ the task, the cancellation is ignored and `entries` are not stored.
 
 See run_cache/lib/reservation.
 ]]
---- @include lib/clock
---- @include journal/lib/entries
---- @include run_cache/lib/reservation
---- @include tasks/lib/finalize_task
---- @include tasks/lib/ready_lists
---- @include tasks/lib/record
---- @include tasks/lib/suspend
+--- @import now from lib/clock
+--- @import append_entries from journal/lib/entries
+--- @import run_cache/lib/reservation as reservation
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import add_markers from tasks/lib/ready_lists
+--- @import add_flag, format_record, has_ended, load_record, remove_flag from tasks/lib/record
+--- @import tasks/lib/suspend as waits
+
 local id = string.sub(ARG.member, 1, LENGTH.ID)
 local found = reservation.of_claim(ARG.member)
 if not found then return 1 end
@@ -48,7 +49,7 @@ end
 if ARG.cancelled_wait ~= '' and task.state == STATE.SUSPENDED then
   append_entries(id, ARGV, ARG_INDEX.entries)
   add_flag(task, FLAG.HAS_JOURNAL)
-  get_waits().resume(task, { kind = 'cancelled', id = ARG.cancelled_wait })
+  waits.resume(task, { kind = 'cancelled', id = ARG.cancelled_wait })
   flush_changes()
 end
 return 1

@@ -14,7 +14,8 @@ Returns  {entry, has_open_waits}. `entry` is the new journal entry, or "" if the
 
 See run_cache/lib/reservation.
 ]]
---- @include run_cache/lib/reservation
+--- @import run_cache/lib/reservation as reservation
+
 local id = string.sub(ARG.member, 1, LENGTH.ID)
 local found = reservation.of_claim(ARG.member)
 local length, last_write = reservation.journal_end(id)

@@ -12,8 +12,10 @@ Returns  the members that the caller must evict from its run cache. A member is 
 
 See run_cache/lib/reservation.
 ]]
---- @include lib/clock
---- @include run_cache/lib/reservation
+--- @import now from lib/clock
+--- @import run_cache/lib/reservation as reservation
+--- @import load_state from tasks/lib/record
+
 local PATIENCE_MS = 500
 
 local function must_evict(member)
@@ -23,8 +25,7 @@ local function must_evict(member)
   -- Renew the reservation even if the run will be evicted. No other process may replay the task
   -- until the evicted handler has left its `with` and `finally` blocks.
   redis.call('PEXPIRE', KEYS[1] .. 'cached:' .. id, reservation.TTL_MS)
-  -- The first byte of a record is the task's state; see tasks/lib/record.
-  local state = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 0)
+  local state = load_state(id)
   if state == STATE.SCHEDULED then
     return now - (reservation.handed_over_at(id, found.process) or now) > PATIENCE_MS
   end

@@ -24,8 +24,9 @@ HASH   schedule-names             digest -> names
 ZSET   schedule-workers:<digest>  worker -> started; some of them may have stopped
 STRING schedule-revision          the time of the last change of schedule-names, in microseconds
 ]]
---- @include lib/clock
---- @include lib/work
+--- @import now, now_us from lib/clock
+--- @import spend_work, work_left from lib/work
+
 local SAMPLE_SIZE = 50
 local names_key = KEYS[1] .. 'schedule-names'
 local revision_key = KEYS[1] .. 'schedule-revision'
@@ -58,7 +59,7 @@ local is_recovering = redis.call('EXISTS', KEYS[1] .. 'reclaim-grace') == 1
 -- If a worker has stopped, removes it from the workers that declare the schedules with the hash
 -- `digest`. Returns whether the worker was removed.
 local function remove_if_stopped(digest, worker)
-  if is_recovering or work_left <= 0 or is_registered(worker) then return false end
+  if is_recovering or work_left() <= 0 or is_registered(worker) then return false end
   redis.call('ZREM', workers_key(digest), worker)
   spend_work(3)
   return true

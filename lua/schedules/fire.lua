@@ -42,11 +42,17 @@ A manual run ignores pauses and earlier runs.
 coordq/work/schedules/calls.py parses a schedule's stored runs by position.
 ]]
 --- @once
---- @include lib/epoch
---- @include lib/leader_event
---- @include tasks/lib/finalize_task
---- @include lib/read_only
---- @include tasks/lib/create_tasks
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import add_leader_event from lib/leader_event
+--- @import read_only_error from lib/read_only
+--- @import queue_full_reply from tasks/lib/admission
+--- @import cancel_task from tasks/lib/cancel
+--- @import create_tasks, read_groups from tasks/lib/create_tasks
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import get_queue_settings from tasks/lib/queue
+--- @import has_ended, load_record from tasks/lib/record
+
 local RUNS_MAX = 20
 -- If a due schedule goes unchecked for longer than this, scheduling is assumed to have been down.
 -- Normally a scheduler checks it every second.

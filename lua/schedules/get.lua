@@ -15,8 +15,9 @@ Returns  {now_ms, next_ms, row, ...}, with a row {name, due_ms, fields, states} 
          states    one STATE letter for each of the schedule's recent tasks, with "-" for a task
                    that no longer exists. It is empty unless `which` is "one"
 ]]
---- @include lib/clock
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import load_record from tasks/lib/record
+
 local function states_of(name)
   local runs = redis.call('HGET', KEYS[1] .. 'schedule:' .. name, 'runs') or ''
   local states = ''

@@ -36,8 +36,9 @@ ZSET schedules scores each name by its next occurrence. HASH schedule:<name> sto
 Changing the definition keeps the past runs.
 ]]
 --- @once
---- @include lib/layout
---- @include lib/clock
+--- @guard layout_error from lib/layout
+--- @import now, now_us from lib/clock
+
 local name = ARG.name
 local seen = tonumber(ARG.seen)
 local key = KEYS[1] .. 'schedule:' .. name

@@ -33,8 +33,11 @@ Returns  {status, detail, message}
 
 The session is closed when it reaches its turn limit, or when a turn would exceed its byte limit.
 ]]
---- @include lib/reserve
---- @include sessions/lib/session
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import TO_ALL, TO_NOBODY, add_turn, close_after_last_turn from sessions/lib/session
+--- @import close_if_over, close_session, is_participant, load_session from sessions/lib/session
+--- @import pass_turn from sessions/lib/session
+
 local speaker = ARG.speaker
 local to = ARG.to
 local asker = ARG.asker

@@ -9,11 +9,15 @@ ARGV[2]  limit     how many sessions to check, 1 to 500
 Returns  {closed, deleted, more}. The first two values count the sessions that were closed and
          deleted. `more` is 1 if the caller should call again, else 0.
 ]]
+--- @import now, now_text from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import spend_work, work_left from lib/work
+--- @import close_session, load_session, remove_from_session from sessions/lib/session
+--- @import session_stream from sessions/lib/session
+
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
---- @include lib/epoch
---- @include sessions/lib/session
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local due_key = KEYS[1] .. 'bus:sessions:due'
@@ -24,7 +28,7 @@ local function delete_session(id)
   for _, group in
     ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id))
   do
-    if work_left <= 0 then return end -- The session stays due, so the next call continues.
+    if work_left() <= 0 then return end -- The session stays due, so the next call continues.
     local participant = string.sub(group, #CHANNEL.MAILBOX + 1)
     remove_from_session(id, participant)
     spend_work(6)
@@ -44,7 +48,7 @@ end
 
 local due = redis.call('ZRANGEBYSCORE', due_key, '-inf', now_text, 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
-  if work_left <= 0 then break end
+  if work_left() <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
     delete_session(id)
@@ -56,4 +60,4 @@ for _, id in ipairs(due) do
   end
   spend_work(15)
 end
-return { closed, deleted, (work_left <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }
+return { closed, deleted, (work_left() <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }

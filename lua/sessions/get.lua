@@ -18,8 +18,9 @@ Returns  {cursor, turns, fields, participants, positions} for the first page, {c
 
 A session that has timed out is closed first.
 ]]
---- @include sessions/lib/session
---- @include lib/pages
+--- @import read_entries from lib/pages
+--- @import close_if_over, load_session, session_stream from sessions/lib/session
+
 close_if_over(load_session(ARG.session))
 local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARG.session)
 if #fields == 0 then return { '' } end

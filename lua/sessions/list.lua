@@ -12,7 +12,8 @@ Returns  a list with {id, changed_ms, fields, participant_count} for each sessio
 
 A session that has timed out is reported as closed, even if it has not been closed yet.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local offset = tonumber(ARG.offset)
 local key = ARG.name == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARG.name
 local page = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1)

@@ -24,9 +24,11 @@ Returns  {status, name}
 Opening an existing session ID has no effect.
 ]]
 --- @once
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include sessions/lib/session
+--- @guard replica_error from durability/lib/require_replica
+--- @import now, now_text from lib/clock
+--- @import add_participant, count_sessions, join_refusal, load_session from sessions/lib/session
+--- @import touch_session from sessions/lib/session
+
 local id = ARG.session
 if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end
 local participant_count = (#ARGV - ARG_INDEX.participants + 1) / 2

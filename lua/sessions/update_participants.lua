@@ -23,8 +23,12 @@ The other participants are notified by a "joined" or "left" turn. When the last 
 left, or the turn limit is reached, the session is closed.
 ]]
 --- @once
---- @include lib/reserve
---- @include sessions/lib/session
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import add_notice, add_participant, close_after_last_turn from sessions/lib/session
+--- @import close_if_over, close_session, count_sessions, join_refusal from sessions/lib/session
+--- @import load_session, participants_of, pass_turn, remove_from_session from sessions/lib/session
+--- @import touch_session, write_participant from sessions/lib/session
+
 local new_state = ARG.verb
 local name = ARG.name
 local role = ARG.role

@@ -16,8 +16,25 @@ Returns  {applied, {problem, ...}}
 Each entry names a Lua function and its arguments; see shards/lib/outbox. These functions are
 defined below, in limits/lib/shared_limits and in limits/lib/step_limits.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/needs
+--- @import now_us from lib/clock
+--- @import outbox_handler from lib/features
+--- @import ending_of from flows/lib/edge_rules
+--- @import flows/lib/propagate_completion as flows
+--- @import limits/lib/shared_limits as shared
+--- @import limits/lib/step_limits as steps
+--- @import send_to_shard from shards/lib/outbox
+--- @import probe_sender, take_remote from shards/lib/remote_waits
+--- @import cancel_task from tasks/lib/cancel
+--- @import find_path from tasks/lib/cycle
+--- @import drop_task, end_task, flush_changes, propagate_completions from tasks/lib/finalize_task
+--- @import remove_from_backlog from tasks/lib/finalize_task
+--- @import add_need, write_flag from tasks/lib/needs
+--- @import has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import remove_edge from tasks/lib/remove_edge
+--- @import tasks/lib/retention as retention
+--- @import tasks/lib/suspend as waits
+--- @import wake_snoozed from tasks/lib/wake_snoozed
+
 local PROBED_MS = 60000
 local handlers = {}
 
@@ -47,22 +64,22 @@ function handlers.watch(parent, child, policy, again)
   local task = load_current(parent)
   local edge = child .. EDGE_ON.ALWAYS .. policy .. EDGE_MARK.REMOTE .. parent
   if not task or has_ended(task) then
-    local ending = task and get_flows().ending_of(task) or ENDING.CANCELLED
+    local ending = task and ending_of(task) or ENDING.CANCELLED
     return send_to_shard(child, 'ended', parent, child, ending)
   end
   if again == '1' and redis.call('LPOS', KEYS[1] .. 'children:' .. task.id, edge) then return end
-  get_waits().add_child(task, edge)
-  if is_waiting(task) then get_waits().probe_sender('')(child, { task.id }) end
+  waits.add_child(task, edge)
+  if is_waiting(task) then probe_sender('')(child, { task.id }) end
 end
 
 function handlers.unwatch(parent, child)
   local edge = child .. EDGE_ON.ALWAYS .. EDGE_POLICY.RESUME .. EDGE_MARK.REMOTE .. parent
-  get_waits().remove_edge(parent, edge)
+  remove_edge(parent, edge)
 end
 
 function handlers.ended(parent, child, ended)
-  local edge = get_waits().take_remote(parent, child)
-  if edge then get_flows().fire_remote(parent, ended, edge) end
+  local edge = take_remote(parent, child)
+  if edge then flows.fire_remote(parent, ended, edge) end
 end
 
 -- Continues a search for a dependency cycle that another shard has passed on. If there is a cycle,
@@ -78,9 +95,8 @@ function handlers.probe(child, behind, search)
   local probed_key = KEYS[1] .. 'probed:' .. search .. origin .. child
   local is_first_visit = redis.call('SET', probed_key, 1, 'NX', 'PX', PROBED_MS)
   if not is_first_visit then return end
-  local on_remote = get_waits().probe_sender(' ' .. behind, search)
-  local path = child == origin and { child }
-    or get_waits().find_path(child, { [origin] = true }, on_remote)
+  local on_remote = probe_sender(' ' .. behind, search)
+  local path = child == origin and { child } or find_path(child, { [origin] = true }, on_remote)
   local task = path and load_record(origin)
   if not is_waiting(task) then return end
   table.remove(path, 1)
@@ -88,11 +104,11 @@ function handlers.probe(child, behind, search)
     path[#path + 1] = id
   end
   remove_from_backlog(task)
-  end_task(task, STATE.FAILED, cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+  end_task(task, STATE.FAILED, cjson.encode(waits.cycle_error(path)), 'dependency-cycle')
 end
 
 -- The next handlers keep or release this shard's task records on behalf of tasks on other shards.
--- See tasks/lib/retention and tasks/lib/spawn.
+-- See tasks/lib/retention and journal/lib/spawn.
 
 function handlers.keep(id, holder, score)
   local is_record_only = tonumber(score) == NEEDED_AS.RECORD_ONLY
@@ -101,16 +117,16 @@ function handlers.keep(id, holder, score)
 end
 
 function handlers.used(id, except_parent)
-  get_retention().note_use(id, except_parent)
+  retention.note_use(id, except_parent)
 end
 
 handlers['release-needs'] = function(holder)
-  get_retention().review(holder)
+  retention.review(holder)
 end
 
 function handlers.forget(holder)
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
-  get_retention().review(holder)
+  retention.review(holder)
 end
 
 -- Records that a task has published a message on another shard. That shard keeps a deduplication
@@ -121,7 +137,7 @@ function handlers.published(id, message_id)
   local task = load_record(id)
   if task then write_flag(task, FLAG.HAS_REMOTE_KEYS) end
   add_need(task or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, NEEDED_AS.OTHER)
-  get_retention().review(id)
+  retention.review(id)
 end
 
 -- The next three handlers clean up after a task that has restarted with new arguments
@@ -135,7 +151,7 @@ handlers['release-if-ended'] = function(id, holder)
   if task and not has_ended(task) then return end
   redis.call('ZREM', KEYS[1] .. 'needed-by:' .. id, holder)
   redis.call('LREM', KEYS[1] .. 'needs:' .. holder, 1, id)
-  get_retention().review(id)
+  retention.review(id)
   send_to_shard(holder, 'released', id, holder)
 end
 
@@ -149,23 +165,16 @@ end
 
 handlers['cancel-child'] = function(id, parent)
   redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
-  get_retention().cancel_child({ id = parent }, id, cancel_task)
+  retention.cancel_child({ id = parent }, id, cancel_task)
 end
 
-handlers['wake-driver'] = function(driver_id)
-  --- @include plan_tasks/lib/wake_driver
-  wake_driver(driver_id)
-end
-
-handlers['item-cost'] = function(...)
-  --- @include plan_tasks/lib/item_cost
-  add_item_cost(...)
+handlers['wake-driver'] = function(id)
+  wake_snoozed(id)
 end
 
 -- Cancels a task that has lost its permit to another task, under a limit's cancel-oldest or
 -- cancel-newest policy. The handlers for other outbox entries about limits are in
 -- limits/lib/shared_limits and limits/lib/step_limits.
-
 handlers['give-way'] = function(id, limiter)
   local task = load_record(id)
   if not task or has_ended(task) then return end
@@ -181,8 +190,9 @@ local function apply(text)
   local entry = cjson.decode(text)
   local kind = entry[2]
   local handler = handlers[kind]
-    or get_limits().shared().handlers[kind]
-    or get_limits().steps().handlers[kind]
+    or shared.handlers[kind]
+    or steps.handlers[kind]
+    or outbox_handler(kind)
   handler(unpack(entry, 3))
   propagate_completions()
 end

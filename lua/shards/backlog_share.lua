@@ -22,9 +22,12 @@ the shares never add up to more than the capacity. Shard 0 is frozen first and g
 between, it rejects other callers for up to a second, so that they do not keep interrupting each
 other.
 ]]
---- @include lib/reserve
---- @include tasks/lib/queue
---- @include shards/lib/backlog_share
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import now from lib/clock
+--- @import get_share, set_share from shards/lib/backlog_share
+--- @import backlog_of from tasks/lib/backlog
+--- @import get_queue_settings from tasks/lib/queue
+
 local LOCK_MS = 1000
 local action = ARG.action
 local name = ARG.queue

@@ -15,21 +15,27 @@ Limits that span all shards are checked on shard 0; see limits/lib/shared_limits
 
 A permit is released if its task is no longer waiting for it, or may no longer start.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/grant_claims
-local shared = get_limits().shared()
+--- @import now from lib/clock
+--- @import limits/lib/limit_admission as admission
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/shared_limits as shared
+--- @import send_to_shard from shards/lib/outbox
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import find_previous_grant, grant_claims from tasks/lib/grant_claims
+--- @import get_queue_settings from tasks/lib/queue
+--- @import has_flag, load_record from tasks/lib/record
 
 local function may_start(task)
   return not get_queue_settings(task.queue).paused
     and redis.call('EXISTS', KEYS[1] .. 'read-only') == 0
-    and not get_admission().find_refusal(task)
+    and not admission.find_refusal(task)
 end
 
 -- Applies shard 0's answer to one task's permit request. Returns the task if it may start.
 local function apply(id, ticket, what, detail)
   local task, entry, waited_for = shared.end_request(id, ticket)
   if task and what == 'ok' and may_start(task) then
-    get_admission().charge(task)
+    admission.charge(task)
     shared.start(task, detail)
     return task
   end
@@ -42,12 +48,12 @@ local function apply(id, ticket, what, detail)
   end
   if not task then return nil end
   if what == 'ok' then
-    get_limits().push_by_age(task, entry)
+    limits.push_by_age(task, entry)
   elseif what == 'skipped' or what == 'gave-way' then
-    local has_gone = get_admission().cancel_waiting(task, detail, what)
+    local has_gone = admission.cancel_waiting(task, detail, what)
     -- If the cancelled task has not ended, it still has clean-up steps to run. Requeue it, so that
     -- it asks for a permit again.
-    if not has_gone then get_limits().push_by_age(task, entry) end
+    if not has_gone then limits.push_by_age(task, entry) end
   else
     shared.wait(task, entry, detail, waited_for)
   end
@@ -67,7 +73,7 @@ if not reply then
   reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
   flush_changes()
 end
-local next_due = get_limits().next_wake_ms
+local next_due = limits.next_wake_ms
 local wait_ms = next_due and math.max(0, next_due - now) or -1
 local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
 return { reply, wait_ms, 0, routes, waited_ms or -1 }

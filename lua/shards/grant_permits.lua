@@ -16,10 +16,10 @@ Returns  a list with one decision per request, to be passed to shards/claim_perm
          "gave-way <limiter>"  the limit's cancel-oldest or cancel-newest policy cancels the task
          "stale -"             a later request for this task already has a permit
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/promote
---- @include limits/lib/limit_admission
-local shared = get_limits().shared()
+--- @import limits/lib/limit_admission as admission
+--- @import limits/lib/shared_limits as shared
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import promote from tasks/lib/promote
 
 local function decide(task)
   local permit = shared.load_permit(task.id)
@@ -28,7 +28,7 @@ local function decide(task)
   -- Release any permit from an older request. The run that held it has finished, but the message
   -- that releases the permit has not reached shard 0 yet.
   if permit then shared.release_permit(permit) end
-  return get_admission().admit_remote(task)
+  return admission.admit_remote(task)
 end
 
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script

@@ -11,13 +11,11 @@ Returns  a list of up to 50 outbox entries, in the format of shards/lib/outbox
 Repeat the call until the reply is empty. Until a call has found the outbox empty, new entries wake
 no worker. If the caller stopped early, those entries would be left waiting.
 ]]
--- Must match PAGE in coordq/work/tasks/shards/api.py.
-local PAGE = 50
 local key = KEYS[1] .. 'outbox:' .. ARG.target
 redis.call('ZREMRANGEBYSCORE', key, '-inf', ARG.applied)
 -- Read a page, and drop corrupt entries, whose sequence number differs from their ZSET score. A
 -- wrong number could block the other entries, or make them look as if they were already applied.
-local page = redis.call('ZRANGE', key, 0, PAGE - 1, 'WITHSCORES')
+local page = redis.call('ZRANGE', key, 0, TASKS.OUTBOX_PAGE - 1, 'WITHSCORES')
 local entries = {}
 for at = 1, #page, 2 do
   local is_valid = tonumber(string.match(page[at], '^%["(%d+)",') or '') == tonumber(page[at + 1])

@@ -11,10 +11,9 @@ Returns  1   a task was dropped
          -1  the script found only stale entries in the ready lists, so the caller should call again
 ]]
 --- @once
---- @include tasks/lib/ready_lists
---- @include tasks/lib/ready_index
---- @include tasks/lib/finalize_task
---- @include tasks/lib/shed
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import shed_less_urgent from tasks/lib/shed
+
 local freed = shed_less_urgent({ queue = ARG.queue, list = ARG.list })
 if not freed then return freed == nil and -1 or 0 end
 flush_changes()

@@ -11,7 +11,8 @@ ARGV[5]  info      the spawner's status as JSON
 
 Returns  "" on success, otherwise the info of the spawner that holds the name
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local key = KEYS[1] .. 'spawner:' .. ARG.name
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.

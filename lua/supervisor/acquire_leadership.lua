@@ -21,9 +21,12 @@ A new epoch is max(last + 1, floor + 1, now in microseconds), so it grows even i
 the last epoch. If the winner retries after a lost reply, it gets the same epoch again. A leader
 that renews its lease after a Redis failover gets a new epoch, see lib/epoch.
 ]]
---- @include lib/layout
---- @include lib/epoch
---- @include supervisor/lib/leader
+--- @guard layout_error from lib/layout
+--- @import now, now_us from lib/clock
+--- @import current_epoch, invalid_epoch_error from lib/epoch
+--- @import wrong_store_error from supervisor/lib/election_mode
+--- @import announce_leader, get_leader, list_supervisor, note_leading from supervisor/lib/leader
+
 local name = ARG.name
 local lease_ms = tonumber(ARG.lease_ms)
 local floor = tonumber(ARG.floor)

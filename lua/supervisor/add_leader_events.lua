@@ -12,9 +12,10 @@ ARGV[2...] events  three arguments for each event:
 Returns  how many events were written
 ]]
 --- @once
---- @include lib/crashes
---- @include lib/epoch
---- @include lib/leader_event
+--- @import record_crash from lib/crashes
+--- @import stale_epoch_error from lib/epoch
+--- @import add_leader_event from lib/leader_event
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

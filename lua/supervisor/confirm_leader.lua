@@ -22,9 +22,12 @@ Afterwards the shard accepts leaders' writes under this epoch only. The `server`
 call that was delayed until after a Redis failover. It needs no clock, and works even if the new
 primary has missed all later elections.
 ]]
---- @include lib/epoch
---- @include supervisor/lib/leader
---- @include supervisor/lib/majority
+--- @import now from lib/clock
+--- @import BINDING_KEY, current_epoch, invalid_epoch_error from lib/epoch
+--- @import binding_number, wrong_store_error from supervisor/lib/election_mode
+--- @import announce_leader, get_leader, note_leading from supervisor/lib/leader
+--- @import note_majority from supervisor/lib/majority
+
 local epoch = ARG.epoch
 local name = ARG.name
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and

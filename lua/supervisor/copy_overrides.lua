@@ -17,8 +17,10 @@ Returns  1 on success, or 0 if nothing was written because another version is no
 
 HASH agent-overrides also keeps the overrides of unknown agents, which apply once they register.
 ]]
---- @include agents/lib/agents
---- @include supervisor/lib/election_mode
+--- @import BINDING_KEY from lib/epoch
+--- @import load_agent, set_override from agents/lib/agents
+--- @import binding_number from supervisor/lib/election_mode
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -20,8 +20,10 @@ Returns  1 on success; the caller continues with supervisor/copy_overrides
          0 if Redis has newer settings; nothing was changed
          the error WRONGSTORE if the shard uses another consensus store
 ]]
---- @include supervisor/lib/election_mode
---- @include topology/lib/topology
+--- @import BINDING_KEY from lib/epoch
+--- @import binding_number, wrong_store_error from supervisor/lib/election_mode
+--- @import write_topology from topology/lib/topology
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

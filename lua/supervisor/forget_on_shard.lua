@@ -11,7 +11,8 @@ ARGV[2...] workers  pairs of a worker's name and its last heartbeat in milliseco
 
 Returns  how many workers were removed
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

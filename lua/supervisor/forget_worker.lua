@@ -14,7 +14,8 @@ Call this script on every shard, and release the worker's claims with tasks/rele
 If the worker does come back, it joins as a new incarnation.
 ]]
 --- @once
---- @include lib/clock
+--- @import now from lib/clock
+
 local beat = redis.call('ZSCORE', KEYS[1] .. 'workers', ARG.worker)
 if beat and now - tonumber(beat) < tonumber(ARG.silence_ms) then return 'alive' end
 local known = redis.call('ZREM', KEYS[1] .. 'workers', ARG.worker)

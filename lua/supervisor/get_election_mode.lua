@@ -8,8 +8,10 @@ Returns  {id, url, has_majority, unbound_us, copying, copied, now_ms}
          `has_majority` is 1 if a majority of the store's members was recently reachable, else 0.
          The next three values are fields that supervisor/lib/election_mode describes.
 ]]
---- @include lib/clock
---- @include supervisor/lib/election_mode
+--- @import now from lib/clock
+--- @import BINDING_KEY from lib/epoch
+--- @import binding_number from supervisor/lib/election_mode
+
 local store_id, store_url = unpack(redis.call('HMGET', BINDING_KEY, 'id', 'url'))
 return {
   store_id or '',

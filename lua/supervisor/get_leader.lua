@@ -1,5 +1,5 @@
 --[[
-supervisor/get_leader: returns the leader and the other supervisors.
+supervisor/get_leader: returns the leader, and all supervisors.
 
 KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
@@ -9,7 +9,9 @@ Returns  {leader, supervisors, now_ms}
          supervisors  three values for each supervisor: its name, the time of its last call, and its
                       JSON info. Supervisors that were silent for four lease periods are omitted
 ]]
---- @include supervisor/lib/leader
+--- @import now from lib/clock
+--- @import get_leader from supervisor/lib/leader
+
 local leader = get_leader()
 local current = {}
 if leader then

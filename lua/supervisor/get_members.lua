@@ -14,8 +14,9 @@ Returns  {cursor, now_ms, heartbeats, infos, members, expect, writable, read_onl
          read_only   who made the fleet read-only, when and why (see supervisor/set_read_only), or
                      nil if the fleet is writable
 ]]
---- @include lib/clock
---- @include supervisor/lib/scan_fleet
+--- @import now from lib/clock
+--- @import scan_fleet from supervisor/lib/scan_fleet
+
 local cursor, pages =
   scan_fleet(ARG.cursor ~= '' and cjson.decode(ARG.cursor) or { workers = '0', members = '0' })
 local expect, writable = unpack(redis.call('HMGET', KEYS[1] .. 'policy', 'expect', 'writable'))

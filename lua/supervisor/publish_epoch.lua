@@ -9,7 +9,8 @@ Returns  1 on success, or the error DEPOSED if the shard has already seen a newe
 
 Afterwards the shard rejects all writes of earlier leaders.
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

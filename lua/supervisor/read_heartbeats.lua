@@ -23,7 +23,9 @@ count only if its reply reached the leader, which the leader confirms with `seen
 call. If each call stored its own time instead, a call that was stuck in a paused Redis would update
 `seen` just after the pause, and hide the gap.
 ]]
---- @include lib/epoch
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

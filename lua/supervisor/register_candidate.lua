@@ -13,9 +13,10 @@ Returns  {epoch, server, id, url}
                    supervisor/confirm_leader
          id, url   identify the shard's consensus store; both are "" if it has none
 ]]
---- @include lib/layout
---- @include lib/epoch
---- @include supervisor/lib/leader
+--- @guard layout_error from lib/layout
+--- @import BINDING_KEY, current_epoch from lib/epoch
+--- @import list_supervisor from supervisor/lib/leader
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

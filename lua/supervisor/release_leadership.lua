@@ -10,7 +10,9 @@ Returns  1 if the supervisor was the leader, otherwise 0
 A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead
 of when the lease ends. If another supervisor is the leader, its lease is unaffected.
 ]]
---- @include supervisor/lib/leader
+--- @import add_leader_event from lib/leader_event
+--- @import get_leader, note_leading from supervisor/lib/leader
+
 local TOKEN_MS = 10000
 local name = ARG.name
 redis.call('ZREM', KEYS[1] .. 'supervisors', name)

@@ -17,7 +17,12 @@ Returns  1 if the shard is read-only for lack of a majority; else 0
 The shard stays writable if its last leader had on_minority = continue, or an operator has ended
 this read-only mode. An operator's own read-only mode is not touched.
 ]]
---- @include supervisor/lib/majority
+--- @import now from lib/clock
+--- @import BINDING_KEY from lib/epoch
+--- @import add_leader_event from lib/leader_event
+--- @import binding_number from supervisor/lib/election_mode
+--- @import note_majority from supervisor/lib/majority
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -12,7 +12,9 @@ Returns  1. Setting "expect" fails with WRONGSTORE <url> if the fleet uses a con
          because the setting must then be changed in that store
 ]]
 --- @once
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+--- @import wrong_store_error from supervisor/lib/election_mode
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

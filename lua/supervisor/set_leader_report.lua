@@ -10,7 +10,8 @@ ARGV[4]  ttl_ms    how long the report is kept
 
 Returns  1 on success
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

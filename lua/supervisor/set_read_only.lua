@@ -18,8 +18,10 @@ renewed, so that a dead leader cannot stop the queues forever. lib/read_only lis
 operations.
 ]]
 --- @once
---- @include lib/epoch
---- @include supervisor/lib/end_read_only
+--- @import now from lib/clock
+--- @import BINDING_KEY, stale_epoch_error from lib/epoch
+--- @import end_read_only from supervisor/lib/end_read_only
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

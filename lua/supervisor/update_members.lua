@@ -22,7 +22,8 @@ Returns  {result, ...}, with one result for each change:
 A dead worker is unregistered, and its claims end when their leases expire. If it sends another
 heartbeat after all, the reply tells it to join the fleet again.
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
 -- does not reject a script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -17,11 +17,15 @@ done even if the shard seems to have no store, because Redis may just have lost 
 store.
 ]]
 --- @once
---- @include lib/epoch
---- @include supervisor/lib/leader
---- @include supervisor/lib/end_read_only
+--- @import now_us from lib/clock
+--- @import BINDING_KEY, current_epoch from lib/epoch
+--- @import binding_number from supervisor/lib/election_mode
+--- @import end_read_only from supervisor/lib/end_read_only
+--- @import get_leader from supervisor/lib/leader
+
 local is_bound = redis.call('HEXISTS', BINDING_KEY, 'id') == 1
-if not is_bound and binding_number('unbound') > 0 then return { 0, '' } end
+local was_announced = not is_bound and redis.call('HDEL', BINDING_KEY, 'announced') or 0
+if not is_bound and binding_number('unbound') > 0 then return { was_announced, '' } end
 local leader = is_bound and get_leader()
 if leader then return { 0, leader.name } end
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and
@@ -29,7 +33,7 @@ if leader then return { 0, leader.name } end
 redis.call('UNLINK', BINDING_KEY, KEYS[1] .. 'agent-overrides')
 local epoch = string.format('%.0f', math.max(current_epoch() + 1, now_us))
 redis.call('HSET', BINDING_KEY, 'unbound', epoch)
-if not is_bound then return { 0, '' } end
+if not is_bound then return { was_announced, '' } end
 redis.call('SET', KEYS[1] .. 'epoch', epoch)
 end_read_only('voters')
 return { 1, '' }

@@ -11,8 +11,8 @@ ARGV[4]  is_crash  "1" if the subject is a process that has crashed, otherwise "
 Returns  the entry's stream id
 ]]
 --- @once
---- @include lib/crashes
---- @include lib/event
+--- @import record_crash from lib/crashes
+
 -- Start with a no-op write, so that Redis accepts the later writes even when it is out of memory.
 -- Bypassing the memory limit is safe, because the event stream has a maximum length.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -21,7 +21,7 @@ local position = redis.call(
   KEYS[1] .. 'events',
   'MAXLEN',
   '~',
-  EVENT_ENTRIES_MAX,
+  'TASKS.EVENT_ENTRIES_MAX',
   '*',
   ENTRY_FIELD.EVENTS,
   ARG.event .. ' - - ' .. ARG.detail .. '\n' .. ARG.subject

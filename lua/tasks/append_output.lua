@@ -10,13 +10,15 @@ ARGV[4...] lines   log lines, oldest first, at most 200
 
 Returns  1 if stored, or 0 if the claim is no longer held and nothing was changed
 
-The log keeps the last LINES_MAX lines; log and progress expire a day after the last output.
-While a consumer group subscribes to the topic task.progress, each change of progress is also
-written as an event.
+The log keeps the last TASKS.LOG_LINES_MAX lines; log and progress expire a day after the last
+output. While a consumer group subscribes to the topic task.progress, each change of progress is
+also written as an event.
 ]]
---- @include lib/memory_use
--- Must match KEPT_MAX in coordq/work/worker/child/reporting/progress_reporter.py.
-local LINES_MAX = 1000
+--- @import add_event, write_events from lib/event
+--- @import notify_owner from lib/features
+--- @import bytes_above from lib/memory_use
+--- @import load_record from tasks/lib/record
+
 local KEPT_MS = 86400000
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 -- This no-op write lets the script keep writing at maxmemory. Other scripts use lib/reserve for
@@ -32,16 +34,6 @@ local function blockers_of(progress)
   return is_valid and type(report.blockers) == 'table' and cjson.encode(report.blockers) or nil
 end
 
--- Tells the lead of a plan about blockers, unless this claim has just reported the same ones.
-local function announce_blockers(task, blockers, earlier_blockers)
-  --- @include plan_tasks/lib/item_events
-  local key = KEYS[1] .. 'blocked-claim:' .. task_id
-  local is_other_claim = redis.call('SET', key, ARG.member, 'GET', 'PX', KEPT_MS) ~= ARG.member
-  if is_other_claim or blockers ~= earlier_blockers then
-    item_events.add_for_task(task, 'blocked', task.worker, blockers)
-  end
-end
-
 local function store_progress()
   local key = KEYS[1] .. 'progress:' .. task_id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
@@ -50,13 +42,13 @@ local function store_progress()
   local is_new = is_wanted and before ~= ARG.progress
   redis.call('SET', key, ARG.progress, 'PX', KEPT_MS)
   if is_new or blockers then
-    --- @include tasks/lib/record
-    --- @include lib/event
     local task = load_record(task_id)
     if task and is_new then add_event(task_id, 'progress', task, ARG.progress) end
     write_events()
-    local is_blocked_item = task and blockers and option(task, OPTION.PLAN)
-    if is_blocked_item then announce_blockers(task, blockers, blockers_of(before)) end
+    if task and blockers then
+      local are_new = blockers ~= blockers_of(before)
+      notify_owner('on_blockers', task, ARG.member, blockers, are_new, KEPT_MS)
+    end
   end
 end
 
@@ -73,7 +65,7 @@ end
 if #ARGV >= ARG_INDEX.lines and not is_repeat() then
   local key = KEYS[1] .. 'log:' .. task_id
   redis.call('RPUSH', key, unpack(ARGV, ARG_INDEX.lines))
-  redis.call('LTRIM', key, -LINES_MAX, -1)
+  redis.call('LTRIM', key, -TASKS.LOG_LINES_MAX, -1)
   redis.call('PEXPIRE', key, KEPT_MS)
 end
 return 1

@@ -5,9 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task ID
 ARGV[2]  reason    the reason, which is stored in the task's record
-ARGV[3]  state     cancel only if the task is in this STATE, or "" for any state. An unfinished task
-                   in another state is reported as "missing"
-ARGV[4]  force     "1" to end the task now, even if it is running or has clean-up steps. Pass "" to
+ARGV[3]  force     "1" to end the task now, even if it is running or has clean-up steps. Pass "" to
                    cancel it gracefully
 
 Returns  {"cancelled"}          the task has now ended
@@ -22,7 +20,11 @@ The first three replies end with "more" if the call may not have reached all des
 dependents. tasks/promote_due and every claim continue that work.
 ]]
 --- @once
---- @include tasks/lib/finalize_task
+--- @import work_left from lib/work
+--- @import cancel_task from tasks/lib/cancel
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import has_ended, load_record from tasks/lib/record
+
 local id = ARG.id
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
@@ -32,8 +34,7 @@ if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' }
 end
 if has_ended(task) then return { 'ended', task.state } end
-if ARG.state ~= '' and ARG.state ~= task.state then return { 'missing' } end
 local answer = cancel_task(task, ARG.reason, ARG.force == '1')
 flush_changes()
-if work_left <= 0 then answer[#answer + 1] = 'more' end
+if work_left() <= 0 then answer[#answer + 1] = 'more' end
 return answer

@@ -10,7 +10,9 @@ ARGV[3...] ids      up to 500 task IDs
 Returns  a list with one result per task, as in tasks/requeue_tasks, except that "ok" is never
          followed by a flow ID
 ]]
---- @include tasks/lib/requeue_task
+--- @import begin_admission from tasks/lib/admission
+--- @import load_for_requeue from tasks/lib/requeue_task
+
 begin_admission('wait')
 local results = {}
 for at = ARG_INDEX.ids, #ARGV do

@@ -15,13 +15,14 @@ Returns  1   this call or an earlier call stored the checkpoint
 Each checkpoint replaces the one before. Every later attempt gets it, even after a requeue. It is
 deleted when the task succeeds, or with its record.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/checkpoints
---- @include journal/lib/spending
---- @include journal/lib/writes
+--- @import count_change from lib/count_change
+--- @import count_write, read_write, record_write_spending from journal/lib/writes
+--- @import has_checkpoint, save_checkpoint from tasks/lib/checkpoints
+--- @import load_record, runs_under, save_record from tasks/lib/record
+
 -- This no-op write lets the script keep writing at maxmemory. Memory use stays bounded, because
 -- each checkpoint replaces the task's previous one.
---- @include lib/count_change
+count_change()
 local write = read_write(ARG.member, ARG.write)
 record_write_spending(write)
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
@@ -34,6 +35,6 @@ save_checkpoint(task, 'state', ARG.state)
 local entries = ARG.entries
 if entries == '' then entries = redis.call('HGET', KEYS[1] .. 'journal:' .. task.id, 'length') end
 if entries then save_checkpoint(task, 'entries', entries) end
-if not had_checkpoint then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+if not had_checkpoint then save_record(task) end
 count_write(write)
 return 1

@@ -31,11 +31,16 @@ Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ..
 
 coordq/work/tasks/calls/claim.py parses the reply by position.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include tasks/lib/plain_claim
+--- @inline lib/clock lib/event tasks/lib/queue tasks/lib/ready_lists tasks/lib/idle_peers
+--- @inline tasks/lib/worker_lease tasks/lib/lease tasks/lib/plain_spec tasks/lib/plain_claim
+--- @import write_events from lib/event
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import choose_tasks, find_previous_grant, grant_claims from tasks/lib/grant_claims
+--- @import next_call_hints, wake_others from tasks/lib/grant_claims
+--- @import claim_plain from tasks/lib/plain_claim
+--- @import promote from tasks/lib/promote
+--- @import write_counters from tasks/lib/queue
+
 local claim_request = {
   claimant = ARG.claimant,
   nonce = ARG.nonce,
@@ -52,32 +57,24 @@ if plain_reply then
 end
 
 -- The general path. It handles every claim that the fast path above cannot.
---- @include tasks/lib/record
---- @include tasks/lib/make_ready
--- Wrapped in a function for speed; see "What a call costs" in lua/README.md.
-local function claim()
-  --- @include tasks/lib/finalize_task
-  --- @include tasks/lib/promote
-  --- @include tasks/lib/grant_claims
-  -- After a lost reply the caller gets the same tasks again. They would otherwise stay claimed,
-  -- without a handler, until their leases expire.
-  local granted = find_previous_grant(ARG.claimant, ARG.nonce)
-  local more = 0
-  local next_due, waited_ms
-  -- If the key has the wrong type, fail now, before any task has left its ready list.
-  redis.call('ZCARD', KEYS[1] .. 'lease')
-  if not granted then
-    -- Claims make due tasks ready, so that delays and retries work without a supervisor.
-    next_due = promote()
-    local tasks
-    tasks, more, next_due =
-      choose_tasks(ARG.queues, ARG.served, tonumber(ARG.want), ARG.claimant, next_due)
-    granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
-    if more == 1 then wake_others(ARG.queues, ARG.served) end
-    flush_changes()
-  end
-  local next_due_ms, permit_requests = next_call_hints(next_due, #granted > 0)
-  local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
-  return { granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }
+
+-- After a lost reply the caller gets the same tasks again. They would otherwise stay claimed,
+-- without a handler, until their leases expire.
+local granted = find_previous_grant(ARG.claimant, ARG.nonce)
+local more = 0
+local next_due, waited_ms
+-- If the key has the wrong type, fail now, before any task has left its ready list.
+redis.call('ZCARD', KEYS[1] .. 'lease')
+if not granted then
+  -- Claims make due tasks ready, so that delays and retries work without a supervisor.
+  next_due = promote()
+  local tasks
+  tasks, more, next_due =
+    choose_tasks(ARG.queues, ARG.served, tonumber(ARG.want), ARG.claimant, next_due)
+  granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
+  if more == 1 then wake_others(ARG.queues, ARG.served) end
+  flush_changes()
 end
-return claim()
+local next_due_ms, permit_requests = next_call_hints(next_due, #granted > 0)
+local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
+return { granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }

@@ -18,9 +18,14 @@ Returns  {"ok", id, record}    the task was claimed
          {"foreign"}           the record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/grant_claims
---- @include lib/read_only
+--- @import write_events from lib/event
+--- @import read_only_error from lib/read_only
+--- @import limits/lib/limit_admission as admission
+--- @import limits/lib/limit_state as limits
+--- @import find_previous_grant, grant_claims from tasks/lib/grant_claims
+--- @import write_counters from tasks/lib/queue
+--- @import has_flag, is_worker_child, load_record, option from tasks/lib/record
+
 -- Returns the rejection reply if the caller may not claim this task, or nil if it may.
 local function find_refusal(task)
   local version = tonumber(ARG.version)
@@ -48,11 +53,11 @@ redis.call('ZCARD', KEYS[1] .. 'lease') -- Fail before any write if this key is 
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-if get_limits().any_set() then
-  local limiter = get_admission().find_obstacle(task)
+if option(task, OPTION.LIMITS) or limits.any_set() then
+  local limiter = admission.find_obstacle(task)
   if limiter then return { 'limited', limiter } end
-  get_limits().remove_waiting(task)
-  get_admission().charge(task)
+  limits.remove_waiting(task)
+  admission.charge(task)
 end
 local reply = grant_claims({ task }, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
 write_counters()

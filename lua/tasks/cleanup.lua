@@ -16,10 +16,14 @@ Returns  {dead, events, lists, cursor}
          lists     how many empty ready lists were removed from the index
          cursor    the cursor for the next call, or "" after the last page
 ]]
---- @include lib/epoch
---- @include tasks/lib/finalize_task
---- @include lib/pages
---- @include tasks/lib/routes
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import read_cursor, scan_members from lib/pages
+--- @import set_work_left, spend_work from lib/work
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import tasks/lib/retention as retention
+--- @import next_routes_version from tasks/lib/routes
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local limit = tonumber(ARG.limit)
@@ -32,7 +36,7 @@ local function delete_old_dead_letters(age_ms)
   local before = string.format('%.0f', now - age_ms)
   local ids = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'dead', '-inf', before, 'LIMIT', 0, limit)
   for _, id in ipairs(ids) do
-    get_retention().delete(id)
+    retention.delete(id)
   end
   flush_changes()
   return #ids

@@ -5,8 +5,9 @@ KEYS[1]  root      prefix of every key of the shard
 
 Returns  {held, expired}, the number of all claims and of those whose lease has expired
 ]]
---- @include lib/clock
---- @include tasks/lib/worker_lease
+--- @import now_text from lib/clock
+--- @import count_claims from tasks/lib/worker_lease
+
 local WORKERS_MAX = 500
 local expired = redis.call('ZCOUNT', KEYS[1] .. 'lease', '-inf', now_text)
 local silent_workers =

@@ -25,7 +25,9 @@ Ready lists are read from the tail, because claims remove entries from the head.
 while the token stays the same. The sorted sets are read with ZSCAN, because other queues change
 them concurrently.
 ]]
---- @include tasks/lib/count_queue
+--- @import each_in_state, each_ready, queue_token from tasks/lib/count_queue
+--- @import task_bytes from tasks/lib/make_ready
+
 local PAGE = 200
 local queue = ARG.queue
 local where = ARG.where

@@ -8,7 +8,8 @@ Returns  the counts {running, due, dead, ended, held}
 `due` counts timers, not tasks: besides scheduled tasks, ZSET due has timeouts and other DUE
 members. `ended` counts the tasks in the history.
 ]]
---- @include history/lib/pages
+--- @import HISTORY_KEY, measure_page, read_history_totals, read_page from history/lib/pages
+
 return {
   redis.call('ZCARD', KEYS[1] .. 'lease'),
   redis.call('ZCARD', KEYS[1] .. 'due'),

@@ -11,8 +11,11 @@ Returns  {deleted, kept}
                    the flow or task that still needs it (see tasks/lib/retention)
 ]]
 --- @once
---- @include tasks/lib/finalize_task
---- @include blobs/lib/purge
+--- @import purge_blobs from blobs/lib/purge
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import has_ended, has_flag, load_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
+
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -23,7 +26,7 @@ for _, id in ipairs(ARGV) do
   local ended = task and has_ended(task) and not has_flag(task, FLAG.PURGED)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
     purge_blobs(id)
-    local holder = get_retention().delete(id, { keep_listed = true })
+    local holder = retention.delete(id, { keep_listed = true })
     if holder then
       kept[#kept + 1] = id
       kept[#kept + 1] = holder

@@ -55,15 +55,16 @@ Each time a task continues as new, it starts a new *round*. Its chunks must not 
 earlier rounds. So its step IDs end with ":<round>", and the indexes outside steps keep increasing.
 See journal/lib/continue.
 ]]
---- @include lib/reserve
---- @include journal/lib/spending
---- @include journal/lib/writes
---- @include tasks/lib/output_readers
+--- @guard use_reserve_if_asked from lib/reserve
+--- @import count_write, read_write, record_write_spending from journal/lib/writes
+--- @import save_checkpoint from tasks/lib/checkpoints
+--- @import wake_readers from tasks/lib/output_readers
+--- @import add_flag, format_record, load_record from tasks/lib/record
+
 local ENTRY_BYTES = 64
 local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
--- Must match the JSON form of OUTSIDE_STEPS in coordq/work/handlers/replay/output.py.
-local OUTSIDE_STEPS = '""'
+local OUTSIDE_STEPS = '""' -- Chunks outside steps have the empty string as their step, in JSON.
 local WRITE_FIELDS, PART_FIELDS = 3, 5
 local bytes_max = tonumber(ARG.most)
 local deletions_left = 500
@@ -121,8 +122,6 @@ end
 -- Saves a checkpoint that tells the task's later runs that `step` has already emitted output.
 -- Returns false if the task's record cannot be read.
 local function note_emitter(task_id, step)
-  --- @include tasks/lib/record
-  --- @include tasks/lib/checkpoints
   local task = load_record(task_id)
   if not task then return false end
   local old_flags = task.flags

@@ -13,7 +13,8 @@ ARGV[2...] groups  groups of tasks that differ only in ID and arguments. Each gr
          delay       the delay in milliseconds, or a start time as @<milliseconds since 1970>
          expires_ms  how long the tasks may wait before they start, or 0 for no limit
          total_ms    how long each task may take in total, or 0 for no limit
-         unique      the unique key's digest, optionally followed by a UNIQUE_MODE; "" for none
+         unique      the unique key's digest, optionally followed by a UNIQUE_MODE; "" for none.
+                     A late enqueue (see tasks/lib/unique_keys) appends an ID with its call's time
          reply_to    the list on which the caller waits for the results, or "" for none (see
                      tasks/notify_on_completion)
          amount      the number of tasks. Each follows as two values: its ID, and its arguments as a
@@ -26,20 +27,16 @@ Returns  {"ok", status, ...}, with an ENQUEUED code for each task, in order
 
 Enqueueing is idempotent for each ID, so a call whose reply was lost may simply be made again.
 ]]
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include tasks/lib/plain_enqueue
--- Try the fast path for a single simple task. The other libraries are included below it, because
--- Redis spends time defining their functions on every call.
+--- @guard replica_error from durability/lib/require_replica
+--- @inline lib/reserve lib/layout durability/lib/require_replica tasks/lib/plain_enqueue
+--- @import read_only_error from lib/read_only
+--- @import create_tasks, read_groups, reply_if_created from tasks/lib/create_tasks
+--- @import enqueue_plain from tasks/lib/plain_enqueue
+
+-- Try the fast path for a single simple task.
 if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
 
 -- The general path. It handles every enqueue that the fast path above cannot.
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include lib/read_only
---- @include tasks/lib/create_tasks
 local groups = read_groups(ARGV, ARG_INDEX.groups, true)
 local refused = read_only_error(ARG.on_full)
 -- A call that is repeated after a lost reply must report the tasks that it created, even if the

@@ -15,14 +15,12 @@ starting with the newest task of the least urgent list. The script examines the 
 last 150 ready lists of the queue. Tasks that wait for a limit also take up room, and are shed
 before other tasks of the same priority. Up to 100 of them are examined.
 ]]
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include tasks/lib/ready_lists
---- @include tasks/lib/ready_index
---- @include tasks/lib/finalize_task
---- @include lib/read_only
---- @include tasks/lib/shed
---- @include tasks/lib/create_tasks
+--- @guard replica_error from durability/lib/require_replica
+--- @import read_only_error from lib/read_only
+--- @import create_tasks, read_groups, reply_if_created from tasks/lib/create_tasks
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import shed_for_room from tasks/lib/shed
+
 local groups = read_groups(ARGV, ARG_INDEX.groups, true)
 local refused = read_only_error(ARG.on_full)
 if refused then return reply_if_created(groups) or refused end

@@ -16,8 +16,10 @@ Returns  a flat list with three values for each queue:
 Only a queue's first LISTS_MAX ready lists and its last list are examined. Each task name or tenant
 has its own list, so oldest_ready_ms can be too low in a queue with many names or tenants.
 ]]
---- @include lib/clock
---- @include lib/work
+--- @import now from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import load_head from tasks/lib/record
+
 local LISTS_MAX = 50
 local ENTRIES_MAX = 4
 
@@ -56,13 +58,9 @@ local function ready_since(key)
     local offset = #entry > LENGTH.ID and LENGTH.ID or 0
     moment = tonumber(string.sub(entry, offset + 1, offset + LENGTH.TIME), 32) or now
     spend_work(5)
-    -- Read only the first line, since the arguments may be large. See tasks/lib/record.
-    local status =
-      redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, LENGTH.ID), 0, 63)
-    if type(status) == 'string' and string.sub(status, 1, 1) == STATE.READY then
-      local since = tonumber(
-        string.match(status, '^' .. STATE.READY .. '%d+ %d+ %d+ %d+ ([1-9]%d*) ') or moment
-      )
+    local task = load_head(string.sub(entry, 1, LENGTH.ID))
+    if task and task.state == STATE.READY then
+      local since = task.since ~= '0' and tonumber(task.since) or moment
       if not oldest or since < oldest then
         oldest = since
         id = string.sub(entry, 1, LENGTH.ID)
@@ -102,6 +100,6 @@ for _, queue in ipairs(ARGV) do
   local age, oldest_id = oldest_ready(queue, fields)
   reply[#reply + 1] = age
   reply[#reply + 1] = oldest_id
-  if work_left <= 0 then break end
+  if work_left() <= 0 then break end
 end
 return reply

@@ -12,8 +12,9 @@ Returns  a list of records in the order of `ids`. It ends early at the size limi
          least one item. The item is nil for a missing task, and "" if the task's key has the wrong
          Redis type.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/outcome
+--- @import with_outcome from tasks/lib/outcome
+--- @import args_end, parse_record from tasks/lib/record
+
 local LARGE = 16 * 1024
 local result_bytes_max = ARG.large == '1' and math.huge or LARGE
 

@@ -12,7 +12,8 @@ Returns  {shared_crashes, started_ms, survived}, each of which is 0 if it is not
 
 See tasks/lib/release_claim.
 ]]
---- @include tasks/lib/record
+--- @import has_flag, load_record from tasks/lib/record
+
 local task = load_record(ARG.id)
 if not task then return { 0, 0, 0 } end
 local _, shared_crashes = string.gsub(task.flags, FLAG.SHARED_CRASH, '')

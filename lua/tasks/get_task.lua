@@ -29,11 +29,15 @@ until its queue timeout and its total timeout.
              ID}
   unread     the number of unread signals to its unique key, see tasks/lib/unread_signals
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/outcome
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include limits/lib/limit_state
+--- @import now from lib/clock
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/ordered_waiting as order
+--- @import ready_list_of from tasks/lib/make_ready
+--- @import with_outcome from tasks/lib/outcome
+--- @import get_queue_settings from tasks/lib/queue
+--- @import has_any_flag, has_ended, has_flag, parse_record from tasks/lib/record
+--- @import tasks/lib/tenant_fairness as fairness
+
 local id = ARG.id
 local text = redis.call('GET', KEYS[1] .. 't:' .. id)
 if not text then return {} end
@@ -70,7 +74,6 @@ end
 local function turn_of(fair_list, tenant)
   if get_queue_settings(task.queue).unfair then return false end
   local key = KEYS[1] .. 'fair:' .. task.queue .. ':' .. fair_list
-  local fairness = get_fairness()
   local before = redis.call('ZRANK', key, tenant)
   local tenants = redis.call('ZRANGE', key, 0, 999)
   if not before then return false end
@@ -90,9 +93,9 @@ end
 
 -- Returns the limit that a ready task waits for, and the task's position there.
 local function limit_status()
-  if task.state ~= STATE.READY or not get_limits().any_set() then return false end
-  local limiter, at = get_limits().find_waiting(task)
-  return limiter and { at, unpack(get_limits().describe(limiter)) } or false
+  if task.state ~= STATE.READY or not limits.any_set() then return false end
+  local limiter, at = limits.find_waiting(task)
+  return limiter and { at, unpack(limits.describe(limiter)) } or false
 end
 
 -- Returns the reply field `retention`, which shows the tasks that still need this ended task.
@@ -122,7 +125,7 @@ end
 
 local function place_status()
   if not has_flag(task, FLAG.HAS_PLACE) then return false end
-  local limiter, before = get_limits().order().find_place(task)
+  local limiter, before = order.find_place(task)
   if not limiter then return false end
   local key = KEYS[1] .. 'limit-order:' .. limiter
   return { limiter, before, redis.call('ZCARD', key), redis.call('ZRANGE', key, 0, 0)[1] }

@@ -19,12 +19,13 @@ Returns  {known, expires_in_ms, held, {cancelled claim, ...}}
                         cancelled or has timed out. The worker normally knows that from its inbox,
                         so each call checks only a sample of the shard's cancelled tasks
 ]]
---- @include lib/layout
---- @include lib/clock
---- @include lib/outage
---- @include tasks/lib/claim_holder
---- @include tasks/lib/next_expiry
---- @include tasks/lib/worker_lease
+--- @guard layout_error from lib/layout
+--- @import now, now_text from lib/clock
+--- @import detect_outage from lib/outage
+--- @import read_holder from tasks/lib/claim_holder
+--- @import next_expiry_ms from tasks/lib/next_expiry
+--- @import count_claims from tasks/lib/worker_lease
+
 local INFO_LEASES = 3
 local CANCELS_SAMPLE = 100
 local lease_ms = tonumber(ARG.lease_ms)

@@ -19,8 +19,9 @@ Returns  {after, row, ...}, with a row {id, spec, since_ms, until_ms, wait, requ
 ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256
 KiB.
 ]]
---- @include tasks/lib/node_request
---- @include tasks/lib/record
+--- @import node_request from tasks/lib/node_request
+--- @import args_end, has_ended, load_record, option from tasks/lib/record
+
 local TASKS_MAX = 100
 local reply = { '' }
 local bytes = 0

@@ -5,5 +5,6 @@ KEYS[1]  root      prefix of every key of the shard
 
 Returns  a list of versions, exactly as they were passed to tasks/register_code_version
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 return redis.call('ZRANGEBYSCORE', KEYS[1] .. 'code-versions', string.format('(%.0f', now), '+inf')

@@ -18,9 +18,11 @@ Returns  {lists, expired, due, outbox, preference}. The last four values are 1 o
          preference  whether the agent should announce when it is idle (see
                      agents/lib/claim_preference)
 ]]
---- @include lib/layout
---- @include lib/clock
---- @include tasks/lib/next_expiry
+--- @guard layout_error from lib/layout
+--- @import now from lib/clock
+--- @import watch_for_outage from lib/outage
+--- @import next_expiry_ms from tasks/lib/next_expiry
+
 -- Records the calling agent, so that `coordq why` can show it. Uses pcall, so that the agent can
 -- still find tasks when Redis is full.
 local function note_claimant()
@@ -32,14 +34,27 @@ local function note_claimant()
   redis.call('PEXPIRE', key, 86400000)
 end
 
-note_claimant()
+-- Returns whether the agent is polling, so that its silence would mean an outage. Calls in a grace
+-- period do not count. Otherwise an agent that polls briefly once a minute would begin a new grace
+-- period each time, and never take anything over.
+local function is_polling()
+  local asked_ms = tonumber(redis.call('ZSCORE', KEYS[1] .. 'external-claimants', ARG.claimant))
+  if not asked_ms or now - asked_ms > LEASE.DEFAULT_MS / 2 then return false end
+  return redis.call('EXISTS', KEYS[1] .. 'reclaim-grace') == 0
+end
+
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
 local expires_in_ms = next_expiry_ms()
 local lists = {}
+local is_idle = true
 local last = string.format('%.0f', tonumber(ARG.limit) - 1)
 for i = ARG_INDEX.queues, #ARGV do
   lists[#lists + 1] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last)
+  is_idle = is_idle and #lists[#lists] == 0
 end
+-- The fleet may have no worker or supervisor that could notice an outage.
+if is_idle and expires_in_ms and is_polling() then watch_for_outage() end
+note_claimant()
 return {
   lists,
   expires_in_ms and expires_in_ms <= 0 and 1 or 0,

@@ -43,7 +43,8 @@ Only the beginning of a record is read; tasks/get_records returns all of it.
 
 coordq/work/tasks/listing/calls.py parses the rows by position.
 ]]
---- @include tasks/lib/record
+--- @import args_end, has_flag, option, parse_record from tasks/lib/record
+
 local WORK_MAX = 40
 local BYTES_MAX = 128 * 1024
 local states = ARG.states

@@ -16,12 +16,13 @@ Returns  {cursor, rows}. `cursor` is "" after the last page. `rows` is a flat li
          weights    {queue, weight, ...} for the queues that override its weight
          scheduled  the number of its scheduled tasks
 ]]
---- @include tasks/lib/ready_lists
---- @include tasks/lib/record
---- @include lib/pages
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work, work_left from lib/work
+--- @import load_record, option from tasks/lib/record
+--- @import tasks/lib/tenant_fairness as fairness
+
 local only = ARG.tenant
 local state = read_cursor(ARG.cursor)
-local fairness = get_fairness()
 local rows = {}
 state.tenants = state.tenants or {}
 state.queues = state.queues or {}
@@ -79,7 +80,7 @@ local function add_scheduled()
   local PAGE = 25
   state.rank = state.rank or 0
   while state.rank < tonumber(ARG.due_max) do
-    if work_left <= 0 then return true end
+    if work_left() <= 0 then return true end
     local members = redis.call('ZREVRANGE', KEYS[1] .. 'due', state.rank, state.rank + PAGE - 1)
     for _, id in ipairs(members) do
       local task = #id == LENGTH.ID and load_record(id)

@@ -9,7 +9,8 @@ ARGV[2]  cursor    "" to begin, then the cursor from the previous reply, which i
 Returns  {cursor, {claim, ...}}, with each claim as "<task ID>|<fencing token>". If the worker's
          claims change between two pages, a claim may be missed or listed twice.
 ]]
---- @include tasks/lib/worker_lease
+--- @import count_claims, worker_score from tasks/lib/worker_lease
+
 local PAGE = 1000
 local key = KEYS[1] .. 'lease'
 local listed = tonumber(ARG.cursor) or 0

@@ -16,8 +16,11 @@ Returns  a list with one of these values per ID. It ends early once about 256 Ki
 The reply list gets "<id>\n<record>" when an unfinished task ends. A large error is included in the
 record in full, but a large result is not; see tasks/lib/outcome.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/outcome
+--- @inline tasks/lib/record
+--- @import now from lib/clock
+--- @import with_outcome from tasks/lib/outcome
+--- @import format_record, has_ended, option, parse_record from tasks/lib/record
+
 local REPLY_LISTS_MAX = 16
 local bytes_left = LENGTH.PAGE
 
@@ -39,8 +42,6 @@ local abandoned_flows = {}
 
 -- Returns whether a task's flow was never fully created, so that the task will never run.
 local function is_abandoned(task)
-  -- Must match BUILDING_MAX_MS in coordq/work/flows/status/calls.py.
-  local BUILDING_MAX_MS = 10000
   local flow = task.state == STATE.WAITING and option(task, OPTION.FLOW)
   if not flow then return false end
   if abandoned_flows[flow] == nil then
@@ -48,8 +49,7 @@ local function is_abandoned(task)
       unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'created'))
     abandoned_flows[flow] = false
     if state == 'building' then
-      --- @include lib/clock
-      abandoned_flows[flow] = now - (tonumber(created) or now) > BUILDING_MAX_MS
+      abandoned_flows[flow] = now - (tonumber(created) or now) > FLOWS.BUILDING_MAX_MS
     end
   end
   return abandoned_flows[flow]

@@ -14,7 +14,8 @@ Returns  the number of tasks in ZSET held-offers:<worker>, from which the worker
 A held task waits for code that matches its journal. A task is skipped if this worker is the one
 that first found the mismatch. See tasks/lib/hold and tasks/lib/reroute.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local KEPT_MS = 600000
 local key = KEYS[1] .. 'held-offers:' .. ARG.worker
 

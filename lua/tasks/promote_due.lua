@@ -10,9 +10,11 @@ Returns  {handled, next_due_ms}
          next_due_ms  the time until the next timer, 0 if a timer is already due, or -1 if there are
                       no timers
 ]]
---- @include lib/epoch
---- @include tasks/lib/finalize_task
---- @include tasks/lib/promote
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import promote from tasks/lib/promote
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- If the key has the wrong type, fail now, before any task has left ZSET due.

@@ -27,7 +27,8 @@ Returns  a list with one page for each task. The list ends early at about 256 Ki
 The script sets FLAG.HAS_OUTPUT on an unfinished task, so that readers are woken when the task ends
 or spawns a child. Subscribing is a write, so a read-only Redis user has to poll instead.
 ]]
---- @include tasks/lib/record
+--- @import add_flag, has_ended, has_flag, load_record, save_record from tasks/lib/record
+
 -- The number of entries that one XRANGE reads. The reply's size is checked only between these
 -- reads, so a small number keeps the reply from growing far beyond LENGTH.PAGE.
 -- With fewer than four, a read could find only two markers and an entry that was already read.
@@ -83,7 +84,7 @@ local function read_new_items(task, position, run)
   local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
     add_flag(task, FLAG.HAS_OUTPUT)
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    save_record(task)
   end
   local items = {}
   for _, entry in ipairs(entries) do

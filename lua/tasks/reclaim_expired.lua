@@ -17,13 +17,17 @@ Returns  {reclaimed, grace_ms, expires_in_ms}
 An expired lease counts as a crash of its task, and an unknown claim does not. Workers that were
 silent for a day are removed.
 ]]
---- @include lib/epoch
---- @include lib/outage
---- @include durability/lib/last_stall
---- @include tasks/lib/finalize_task
---- @include tasks/lib/next_expiry
---- @include tasks/lib/release_claim
---- @include tasks/lib/worker_lease
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import detect_outage from lib/outage
+--- @import last_stall_ms from durability/lib/last_stall
+--- @import add_unreadable_dead_letter, flush_changes from tasks/lib/finalize_task
+--- @import next_expiry_ms from tasks/lib/next_expiry
+--- @import change_counter from tasks/lib/queue
+--- @import is_worker_child, load_record, runs_under from tasks/lib/record
+--- @import release_claim from tasks/lib/release_claim
+--- @import worker_score from tasks/lib/worker_lease
+
 local FORGOTTEN_MS = 86400000
 local AFTER_STALL_MS = 5000
 local lease_key = KEYS[1] .. 'lease'

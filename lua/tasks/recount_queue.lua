@@ -16,9 +16,12 @@ Returns  {large, problems, handled}
 Each counter is checked by itself: the running tasks of a large queue can be counted even if the
 ready ones cannot.
 ]]
---- @include lib/epoch
---- @include tasks/lib/count_queue
---- @include tasks/lib/repair_counters
+--- @import stale_epoch_error from lib/epoch
+--- @import each_in_state, each_ready from tasks/lib/count_queue
+--- @import task_bytes from tasks/lib/make_ready
+--- @import begin_audit, findings from tasks/lib/repair
+--- @import repair_counters from tasks/lib/repair_counters
+
 local ENTRIES_MAX = 300
 local QUEUES_MAX = 25
 local refused = stale_epoch_error(ARG.epoch)

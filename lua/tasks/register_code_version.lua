@@ -14,7 +14,8 @@ Returns  1 on success
 ZSET code-versions scores each version by the time until which it counts as recent, in milliseconds.
 The key keeps the newest 1,000 versions, and has a TTL.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local VERSIONS_MAX = 1000
 local key = KEYS[1] .. 'code-versions'
 -- Remove the expired versions. Keep this as the first write: Redis accepts a deletion even when it

@@ -21,10 +21,11 @@ STRING claimant:<name> is "<nonce> <claim> <claim> ..."; see tasks/lib/lease. Th
 only after the last page. A page ends when release_claim has used up the work budget (lib/work).
 ]]
 --- @once
---- @include lib/work
---- @include tasks/lib/record
---- @include tasks/lib/finalize_task
---- @include tasks/lib/release_claim
+--- @import work_left from lib/work
+--- @import add_unreadable_dead_letter, flush_changes from tasks/lib/finalize_task
+--- @import load_record from tasks/lib/record
+--- @import release_claim from tasks/lib/release_claim
+
 -- The cursor's value is ignored. Every call starts from the first claim, and skips the claims that
 -- were already released.
 local was_only_task = ARG.reason == 'lone-crash'
@@ -43,7 +44,7 @@ end
 local released = {}
 local cursor = ''
 for _, member in ipairs(members) do
-  if work_left <= 0 then cursor = 'more' end
+  if work_left() <= 0 then cursor = 'more' end
   if cursor == '' and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
     local id = string.sub(member, 1, LENGTH.ID)
     local task = load_record(id)

@@ -14,15 +14,18 @@ worker's processes are known to have ended. Missing heartbeats are not proof of 
 the scan misses are released when their leases expire.
 ]]
 --- @once
---- @include tasks/lib/finalize_task
---- @include tasks/lib/release_claim
+--- @import work_left from lib/work
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import load_record, runs_under from tasks/lib/record
+--- @import release_claim from tasks/lib/release_claim
+
 local crash = ARG.reason == 'crash'
 local at = ARG.cursor == '' and '0' or ARG.cursor
 local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
 local cursor = page[1] == '0' and '' or page[1]
 local released = 0
 for i = 1, #page[2], 2 do
-  if work_left <= 0 then
+  if work_left() <= 0 then
     cursor = at -- Keep the old cursor, so that the next call finishes this page.
     break
   end

@@ -22,8 +22,10 @@ queue has ever had a failure, any dead letter from before <since_ms> prevents it
 caller removes a queue only if all shards report it as unused. Removing it from only some shards
 would lose part of its totals.
 ]]
---- @include lib/epoch
---- @include lib/work
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import spend_work, work_left from lib/work
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
@@ -52,7 +54,7 @@ local function delete_ready_lists(name)
   while true do
     local list = redis.pcall('ZRANGE', index_key, 0, 0)[1]
     if not list then return true end
-    if work_left <= 0 then return false end
+    if work_left() <= 0 then return false end
     local tenant = redis.pcall('ZPOPMIN', KEYS[1] .. 'fair:' .. name .. ':' .. list)[1]
     redis.call('UNLINK', KEYS[1] .. 'ready:' .. name .. ':' .. list .. (tenant or ''))
     if not tenant then redis.call('ZREM', index_key, list) end

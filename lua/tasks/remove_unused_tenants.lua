@@ -15,7 +15,9 @@ sees that the number has changed, it resets <since_ms>. That way, starting a tas
 store a timestamp. The caller removes a tenant only if all shards report it as unused. A removed
 tenant is registered again when one of its tasks starts.
 ]]
---- @include lib/epoch
+--- @import now, now_text from lib/clock
+--- @import stale_epoch_error from lib/epoch
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script

@@ -38,16 +38,19 @@ Returns  a flat list with a subject and a description for each confirmed problem
 An audit reads page by page while work continues, so its suspicions may be wrong. This script checks
 each suspicion again, atomically.
 ]]
---- @include lib/epoch
---- @include tasks/lib/ready_lists
---- @include tasks/lib/ready_index
---- @include tasks/lib/finalize_task
---- @include tasks/lib/release_claim
---- @include tasks/lib/repair
---- @include tasks/lib/repair_limits
---- @include tasks/lib/repair_waits
---- @include tasks/lib/repair_flow
---- @include tasks/lib/repair_task
+--- @import stale_epoch_error from lib/epoch
+--- @import repair_counted_flow, repair_flow from flows/lib/repair_flow
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import begin_audit, findings from tasks/lib/repair
+--- @import repair_cancel, repair_dead, repair_due, repair_held_entry from tasks/lib/repair_indexes
+--- @import repair_lease, repair_payload, repair_queue from tasks/lib/repair_indexes
+--- @import repair_ready_list, repair_unique from tasks/lib/repair_indexes
+--- @import repair_limit_order, repair_limit_permits from tasks/lib/repair_limits
+--- @import repair_limit_waiting from tasks/lib/repair_limits
+--- @import repair_missing_entry, repair_task from tasks/lib/repair_task
+--- @import repair_edge_progress, repair_leftover, repair_needs from tasks/lib/repair_waits
+--- @import repair_orphan, repair_signal_waiter, repair_waiting_entry from tasks/lib/repair_waits
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
@@ -76,20 +79,16 @@ local repairs = {
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'),
   needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),
+  line = repair_ready_list,
+  lease = repair_lease,
+  due = repair_due,
+  dead = repair_dead,
+  held = repair_held_entry,
+  cancel = repair_cancel,
+  payload = repair_payload,
+  unique = repair_unique,
+  queue = repair_queue,
 }
--- The `do` block scopes this library's locals, because Lua allows only 200 locals at a time.
-do
-  --- @include tasks/lib/repair_indexes
-  repairs.line = repair_ready_list
-  repairs.lease = repair_lease
-  repairs.due = repair_due
-  repairs.dead = repair_dead
-  repairs.held = repair_held_entry
-  repairs.cancel = repair_cancel
-  repairs.payload = repair_payload
-  repairs.unique = repair_unique
-  repairs.queue = repair_queue
-end
 for at = ARG_INDEX.suspects, #ARGV, 2 do
   local kind, subject = ARGV[at], ARGV[at + 1]
   repairs[kind](subject)

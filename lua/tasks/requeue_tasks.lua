@@ -37,9 +37,15 @@ If the flow is still running, it is marked with the field `requeued` (the node's
 retry starts when the flow would otherwise fail. A requeued callback runs without resuming its flow.
 ]]
 --- @once
---- @include journal/lib/requeue
---- @include tasks/lib/finalize_task
---- @include tasks/lib/requeue_task
+--- @import flows/lib/propagate_completion as flows
+--- @import note_requeue, restart_journal from journal/lib/requeue
+--- @import begin_admission, write_admissions from tasks/lib/admission
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import tasks/lib/hold as hold
+--- @import has_flag from tasks/lib/record
+--- @import continue_flow, flow_to_continue, load_for_requeue from tasks/lib/requeue_task
+--- @import requeue_task from tasks/lib/requeue_task
+
 local function prepare_journal(task)
   -- Leave a held task's journal alone. A normal requeue retries the failed steps that the handler
   -- did not handle. But a held task stopped because its code did not match the journal, not because
@@ -62,7 +68,7 @@ end
 local function try_requeue(id)
   local task, refusal = load_for_requeue(id, ARG.from, ARG.succeeded)
   if task and is_only_tried_again(task) then
-    get_hold().end_delay(task)
+    hold.end_delay(task)
     return 'ok'
   end
   if refusal then return refusal end
@@ -82,7 +88,7 @@ for at = ARG_INDEX.ids, #ARGV do
 end
 write_admissions()
 for flow in pairs(continued) do
-  get_flows().continue_retry(flow)
+  flows.continue_retry(flow)
 end
 flush_changes()
 return results

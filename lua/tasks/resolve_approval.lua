@@ -12,22 +12,26 @@ ARGV[5]  note      a comment, or "" for none
 ARGV[6]  value     the JSON value that the wait returns if it is approved
 ARGV[7]  nonce     a unique ID for this call, which must stay the same in a retry
 ARGV[8]  request   the ID of the approval request that the person saw, so that the decision cannot
-                   apply to a newer request. "" accepts the current request
+                   apply to a newer request. "" is accepted only while `key` means the same request
+                   as it did the first time, since the call may be a repeat
 
 Returns  {"ok"}                 the decision was stored. A handler resumes, and a flow node ends
          {"other", key}         the task waits for a different approval: nothing was changed
          {"several"}            several alternatives of one ctx.wait_first match; pass `key`
+         {"later", key}         `request` is needed for this approval: nothing was changed
          {"state", state}       the task does not wait for an approval: nothing was changed
          {"missing"}            there is no such task
          {"foreign"}            the task's record was not written by coordq
 ]]
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include tasks/lib/finalize_task
---- @include tasks/lib/node_request
+--- @import add_event from lib/event
+--- @import end_task, flush_changes from tasks/lib/finalize_task
+--- @import node_request from tasks/lib/node_request
+--- @import load_record from tasks/lib/record
+--- @import tasks/lib/suspend as waits
+--- @import open_conditions from tasks/lib/wait_conditions
+
 local KEPT_MS = 86400000
 local who_and_why = '"by":' .. cjson.encode(ARG.by) .. ',"note":' .. cjson.encode(ARG.note)
-local waits = get_waits()
 local approved = ARG.decision == 'approve'
 
 -- Ends a flow's approval node. It succeeds with ARG.value if approved, and fails if rejected.
@@ -60,6 +64,12 @@ local function key_if_not_meant(task, wait)
   return occurrence > 1 and numbered or wait.key
 end
 
+-- Returns whether the caller names no request, although its `key` has meant another one before.
+local function may_mean_earlier_request(task, wait, approval)
+  if ARG.request ~= '' or wait.is_node then return false end
+  return waits.note_requests(task, wait)[ARG.key] ~= approval.request
+end
+
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -70,7 +80,7 @@ if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 1 and 'foreign' or 'missing' }
 end
 local wait = waits.get(task)
-local pending = waits.open_conditions(task, wait, 'approval')
+local pending = open_conditions(task, wait, 'approval')
 if #pending == 0 then return { 'state', task.state } end
 local meant = {}
 for _, approval in ipairs(pending) do
@@ -78,6 +88,7 @@ for _, approval in ipairs(pending) do
 end
 if #meant == 0 then return { 'other', key_if_not_meant(task, pending[1]) } end
 if meant[2] and meant[2].id == meant[1].id then return { 'several' } end
+if may_mean_earlier_request(task, wait, meant[1]) then return { 'later', meant[1].key } end
 redis.call('SET', nonce_key, '1', 'PX', REPEAT.WINDOW_MS)
 log_decision(task)
 if wait.is_node then

@@ -11,8 +11,10 @@ Returns  1 on success, or 0 if the claim is no longer held and nothing was chang
 If an awaited task in the same flow has already failed, its failure is marked as handled, so that it
 does not fail the flow. The same happens when a task fails during the wait.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/needs
+--- @import add_need from tasks/lib/needs
+--- @import add_flag, format_record, has_flag, load_record, option from tasks/lib/record
+--- @import remove_flag from tasks/lib/record
+
 local function handle_failure(flow, id)
   local task = load_record(id)
   if not task or option(task, OPTION.FLOW) ~= flow then return end

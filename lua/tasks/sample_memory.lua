@@ -14,7 +14,8 @@ Returns  {position, keys, rows}, with a row {kind, state, queue, bytes} for each
 SCAN returns keys in hash order, so the first pages are a random sample. The sample is empty if the
 Redis user may not run SCAN.
 ]]
---- @include tasks/lib/record
+--- @import has_flag, load_record from tasks/lib/record
+
 -- MEMORY USAGE extrapolates from 5 elements by default. But a few large entries make up most of a
 -- journal or an output. Measuring all elements of a large key would block Redis.
 local SAMPLES = '500'

@@ -15,9 +15,11 @@ ARGV[8]  bytes     the size of the ready and scheduled tasks
 Returns  {1, problems}, where `problems` has the queue name and a description for each wrong counter
          {0, {}} if the queue has changed since it was counted, so nothing was corrected
 ]]
---- @include lib/epoch
---- @include tasks/lib/count_queue
---- @include tasks/lib/repair_counters
+--- @import stale_epoch_error from lib/epoch
+--- @import queue_token from tasks/lib/count_queue
+--- @import begin_audit, findings from tasks/lib/repair
+--- @import repair_counters from tasks/lib/repair_counters
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script

@@ -24,11 +24,16 @@ Changing `strict` or `fair` means reordering the queue's ready lists, which may 
 The field `reorder` of queue:<name> stores the progress, so any later call can finish the job.
 ]]
 --- @once
---- @include lib/layout
---- @include shards/lib/backlog_share
---- @include tasks/lib/ready_lists
---- @include tasks/lib/ready_index
---- @include lib/pages
+--- @guard layout_error from lib/layout
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work from lib/work
+--- @import get_share, set_share from shards/lib/backlog_share
+--- @import wake_producers from tasks/lib/backlog
+--- @import get_queue_settings from tasks/lib/queue
+--- @import update_ready_index from tasks/lib/ready_index
+--- @import add_markers, wake_workers from tasks/lib/ready_lists
+--- @import tasks/lib/tenant_fairness as fairness
+
 local queue = ARG.queue
 local key = KEYS[1] .. 'queue:' .. queue
 local index = KEYS[1] .. 'ready-index:' .. queue
@@ -77,7 +82,7 @@ local function reorder_page(state)
     if state.turns and string.sub(list, -1) == '~' then
       local fair_key = KEYS[1] .. 'fair:' .. queue .. ':' .. list
       local stopped = scan_members('ZSCAN', fair_key, tenants, function(tenant)
-        get_fairness().reset_pass(queue, list, tenant)
+        fairness.reset_pass(queue, list, tenant)
       end)
       if stopped then return true end
     end

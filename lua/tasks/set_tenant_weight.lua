@@ -20,14 +20,16 @@ this, because scaling is not idempotent. Later pages instead cap the wait at one
 weight. A deleted tenant that has ready tasks stays known, with the weight 1.
 ]]
 --- @once
---- @include lib/layout
---- @include tasks/lib/ready_lists
---- @include lib/pages
+--- @guard layout_error from lib/layout
+--- @import read_cursor, scan_members from lib/pages
+--- @import spend_work from lib/work
+--- @import get_queue_settings from tasks/lib/queue
+--- @import tasks/lib/tenant_fairness as fairness
+
 local tenant = ARG.tenant
 local weight = ARG.weight
 local only_queue = ARG.queue
 local is_first_page = ARG.cursor == ''
-local fairness = get_fairness()
 local general_key = KEYS[1] .. 'tenants'
 local state = read_cursor(ARG.cursor)
 local has_tasks = false

@@ -17,21 +17,24 @@ Returns  1  the task was resumed, by this call or an earlier one with this nonce
 The A2A server and the HTTP API use this script, since tasks/send_signal would resume every task
 that waits for the signal, including the tasks of other callers.
 ]]
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include tasks/lib/finalize_task
+--- @import count_change from lib/count_change
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import load_record from tasks/lib/record
+--- @import tasks/lib/suspend as waits
+--- @import open_conditions from tasks/lib/wait_conditions
+
 local nonce_key = KEYS[1] .. 'answer-nonce:' .. ARG.nonce
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory.
---- @include lib/count_change
+count_change()
 if redis.call('EXISTS', nonce_key) == 1 then return 1 end
 
 local task = load_record(ARG.id)
-local wait = task and get_waits().get(task)
-local condition = wait and get_waits().open_conditions(task, wait, 'signal', ARG.signal)[1]
+local wait = task and waits.get(task)
+local condition = wait and open_conditions(task, wait, 'signal', ARG.signal)[1]
 if not condition or wait.is_node then return 0 end
 redis.call('SET', nonce_key, ARG.id, 'PX', ARG.keep_ms)
 local origin = ARG.message ~= '' and ',"message_id":' .. cjson.encode(ARG.message) or ''
-get_waits().answer(task, wait, condition, '{"value":' .. ARG.value .. origin .. '}')
+waits.answer(task, wait, condition, '{"value":' .. ARG.value .. origin .. '}')
 flush_changes()
 return 1

@@ -22,14 +22,16 @@ Returns  what tasks/enqueue returns. The signal is stored if the status is CREAT
 
 See tasks/lib/unread_signals. tasks/finish restarts a handler that returns with signals unread.
 ]]
---- @include lib/layout
---- @include durability/lib/require_replica
---- @include lib/read_only
---- @include tasks/lib/finalize_task
---- @include tasks/lib/create_tasks
+--- @guard replica_error from durability/lib/require_replica
+--- @import count_change from lib/count_change
+--- @import read_only_error from lib/read_only
+--- @import create_tasks, read_groups from tasks/lib/create_tasks
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import has_any_flag, has_ended, load_record, save_record from tasks/lib/record
+--- @import tasks/lib/suspend as waits
+--- @import tasks/lib/unread_signals as unread_signals
+
 local UNREAD_MAX = 1000
-local waits = get_waits()
-local unread = waits.unread_signals()
 local groups = read_groups(ARGV, ARG_INDEX.groups)
 local unique = groups[1].unique
 local new_id, args = unpack(ARGV, groups[1].first, groups[1].last)
@@ -41,8 +43,8 @@ end
 
 -- Returns the error reply if the signal cannot be added to a task's unread signals.
 local function refuse_addition(task)
-  if unread.is_damaged(task, ARG.name) then return { 'foreign', task.id } end
-  if unread.count(task) >= UNREAD_MAX then return { 'too-many', task.id } end
+  if unread_signals.is_damaged(task, ARG.name) then return { 'foreign', task.id } end
+  if unread_signals.count(task) >= UNREAD_MAX then return { 'too-many', task.id } end
 end
 
 -- Returns the task that holds the unique key, creating it if needed. On failure, returns nil and
@@ -66,7 +68,7 @@ end
 local function resume_or_write(task)
   local wait = task.state == STATE.SUSPENDED and waits.get(task)
   local is_resumed = wait and waits.resume_with_unread(task, wait, math.huge)
-  if not is_resumed then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+  if not is_resumed then save_record(task) end
 end
 
 local receipt = redis.call('GET', nonce_key)
@@ -76,7 +78,7 @@ if receipt then
 end
 local stopped = read_only_error(ARG.on_full)
 if stopped then return stopped end
-local dead_letter = unread.failed_receiver(unique)
+local dead_letter = unread_signals.failed_receiver(unique)
 local cannot_pass_on = dead_letter and refuse_addition(dead_letter)
 if cannot_pass_on then return cannot_pass_on end
 local task, refusal = find_or_create_receiver()
@@ -85,10 +87,10 @@ if not task then return refusal end
 -- Store the nonce first, so that a full Redis rejects the signal. Redis rejects a script only if
 -- its first write needs memory.
 redis.call('SET', nonce_key, task.id .. ARG.digest, 'PX', ARG.nonce_ms)
---- @include lib/count_change
-if dead_letter then unread.pass_on(dead_letter, task, unique) end
-unread.add(task, ARG.name, ARG.value, args)
-if task.id == new_id then unread.note_start(task) end
+count_change()
+if dead_letter then unread_signals.pass_on(dead_letter, task, unique) end
+unread_signals.add(task, ARG.name, ARG.value, args)
+if task.id == new_id then unread_signals.note_start(task) end
 resume_or_write(task)
 flush_changes()
 return sent_to(task.id)

@@ -14,10 +14,11 @@ The script must stop at a rejection, because duplicates are detected by comparin
 stored serial number. If spawn 3 were rejected and spawn 4 stored, a retry of spawn 3 would look
 like a duplicate.
 ]]
---- @include lib/read_only
---- @include tasks/lib/plain_enqueue
---- @include tasks/lib/spawn
---- @include tasks/lib/create_tasks
+--- @import read_only_error from lib/read_only
+--- @import spawn_child from journal/lib/spawn
+--- @import create_tasks, read_groups from tasks/lib/create_tasks
+--- @import enqueue_plain from tasks/lib/plain_enqueue
+
 local SPAWN_FIELDS = 13
 local ids = {}
 for at = ARG_INDEX.spawns, #ARGV, SPAWN_FIELDS do

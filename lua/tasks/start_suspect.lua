@@ -13,8 +13,10 @@ Returns  1 on success, or 0 if the claim is no longer held and nothing was chang
 
 See tasks/lib/release_claim.
 ]]
---- @include lib/clock
---- @include tasks/lib/record
+--- @import now_text from lib/clock
+--- @import add_flag, has_flag, load_record, remove_flag, runs_under from tasks/lib/record
+--- @import save_record from tasks/lib/record
+
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
 -- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -30,5 +32,5 @@ if ARG.alone == '1' then
 else
   add_flag(task, FLAG.NOT_ALONE)
 end
-redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+save_record(task)
 return 1

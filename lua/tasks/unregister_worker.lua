@@ -7,7 +7,8 @@ ARGV[1]  worker    the worker name
 
 Returns  1 when the worker was known, else 0
 ]]
---- @include tasks/lib/worker_lease
+--- @import count_claims from tasks/lib/worker_lease
+
 redis.call(
   'DEL',
   KEYS[1] .. 'worker:' .. ARG.worker,

@@ -19,8 +19,11 @@ Returns  {done, version}
 The version grows even when a topology is deleted, so that clients with a cached copy notice.
 ]]
 --- @once
---- @include lib/epoch
---- @include topology/lib/topology
+--- @import now from lib/clock
+--- @import stale_epoch_error from lib/epoch
+--- @import wrong_store_error from supervisor/lib/election_mode
+--- @import write_topology from topology/lib/topology
+
 local key = KEYS[1] .. 'topology'
 -- This no-op write lets the script keep writing when Redis is at maxmemory. Redis rejects a script
 -- only if its first write needs memory.

@@ -13,7 +13,7 @@ ARGV[6]  outcome   how the vote ended: "decided", "no-agreement" or "abandoned"
 
 Returns  1 if the decision was recorded now, or 0 if an earlier call had recorded it
 ]]
---- @include lib/reserve
+--- @guard use_reserve_if_asked from lib/reserve
 local DISSENT_KEPT_S = 3600
 local dissent_key = KEYS[1] .. 'verdict-dissent:' .. ARG.decision
 if not redis.call('SET', dissent_key, ARG.dissent, 'NX', 'EX', DISSENT_KEPT_S) then return 0 end

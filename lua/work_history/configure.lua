@@ -16,7 +16,8 @@ are still unprocessed are not skipped.
 coordq/coordination/memory/work_history/recorder_settings.py parses the stored settings by position.
 ]]
 --- @once
---- @include lib/clock
+--- @import now from lib/clock
+
 local RULES_MAX = 100
 local key = KEYS[1] .. 'recorder:settings'
 if ARG.value == '' then

@@ -13,7 +13,9 @@ ARGV[3]  version   remove only the summaries up to this version of the task, so 
 
 Returns  1 if a summary was removed or the tombstone is new, else 0
 ]]
---- @include memory/lib/memory
+--- @import now_us from lib/clock
+--- @import memory/lib/memory as memory
+
 local TOMBSTONES_MAX = 10000
 local summaries = KEYS[1] .. 'task-summaries'
 local summary_times = KEYS[1] .. 'task-summaries:times'

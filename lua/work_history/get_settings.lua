@@ -8,7 +8,8 @@ Returns  {settings, cursors, has_entries, now_ms}
          cursors      pairs of a shard and the position up to which its events are recorded
          has_entries  1 if the agents' memory contains any entry, otherwise 0
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 return {
   redis.call('HGETALL', KEYS[1] .. 'recorder:settings'),
   redis.call('HGETALL', KEYS[1] .. 'recorder:cursors'),

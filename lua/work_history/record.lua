@@ -15,7 +15,7 @@ ARGV[5]  runs      additions to the agents' track records, as lines of "<agent> 
 ARGV[6]  summaries task summaries, as lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>". Each
                    replaces the older summary with the same agent, task, event and tenant. A summary
                    is skipped if work_history/forget has left a tombstone for it
-ARGV[7...] entries  the memory entries to add, each given as the 13 arguments of memory/add
+ARGV[7...] entries  the memory entries to add, each given as the 14 arguments of memory/add
 
 Returns  "ok"      the events were stored; with any other reply, nothing was changed
          "moved"   the stored cursor is no longer `after`
@@ -24,11 +24,14 @@ Returns  "ok"      the events were stored; with any other reply, nothing was cha
 coordq/coordination/memory/work_history/task_summaries.py parses the stored summaries by position,
 and coordq/fleet/agents/track_record_cache.py parses the track records.
 ]]
---- @include lib/epoch
---- @include memory/lib/memory_add
--- Must match RUNS_KEPT in coordq/fleet/agents/track_record.py.
-local RUNS_KEPT = 32
+--- @import stale_epoch_error from lib/epoch
+--- @import memory/lib/memory as memory
+--- @import ADDITION_FIELDS, add_entry, read_addition from memory/lib/memory_add
+
 local RECORDS_MAX = 2000
+-- Rules add entries without end, so they leave the rest of each limit to the agents' own entries.
+-- This must exceed the share at which entries become cold; see is_near_limit in retention.py.
+local RULES_SHARE = 0.9
 local OUTCOMES = '([' .. STATE.SUCCEEDED .. STATE.FAILED .. ']+)'
 local cursors = KEYS[1] .. 'recorder:cursors'
 local records = KEYS[1] .. 'track-records'
@@ -50,10 +53,10 @@ end
 
 local function has_room()
   if #entries == 0 then return true end
-  if not memory.fits(size, #entries) then return false end
+  if not memory.fits(size + (1 - RULES_SHARE) * memory.limit(), #entries) then return false end
   local bytes = memory.total('bytes') + size
   local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
-  return warm <= tonumber(entries[1].tier_max) and bytes <= tonumber(entries[1].bytes_max)
+  return warm <= RULES_SHARE * entries[1].tier_max and bytes <= RULES_SHARE * entries[1].bytes_max
 end
 
 if not has_room() then return 'full' end
@@ -85,7 +88,7 @@ end
 for field, ms, outcomes in string.gmatch(ARG.runs, '(%S+ %S+) (%d+) ' .. OUTCOMES) do
   local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ' .. OUTCOMES .. '$')
     or ''
-  keep(records, times, field, ms, string.sub(before .. outcomes, -RUNS_KEPT))
+  keep(records, times, field, ms, string.sub(before .. outcomes, -TASKS.TRACK_RECORD_RUNS))
 end
 for field, ms, text in string.gmatch(ARG.summaries, '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
   -- Never overwrite a newer summary, which may have come from another shard's events.

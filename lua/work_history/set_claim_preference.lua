@@ -14,7 +14,8 @@ Returns  1 on success
 
 The setting expires after ten seconds, unless the leader stores it again.
 ]]
---- @include lib/epoch
+--- @import stale_epoch_error from lib/epoch
+
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local key = KEYS[1] .. 'claim-preference'

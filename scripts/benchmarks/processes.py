@@ -16,18 +16,17 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NoReturn, Self, TypeVar
+from typing import NoReturn, Self
 
 from chaos.system import process_tree
 from coordq.base import clock
 from coordq.base.process_table import signal_session
 
-T = TypeVar("T")
 POLL_S = 0.01
 END_S = 10.0
 
 
-def wait_until(condition: Callable[[], T | None], what: str, *, within_s: float = 60.0) -> T:
+def wait_until[T](condition: Callable[[], T | None], what: str, *, within_s: float = 60.0) -> T:
     """Polls until the condition returns something true, and returns that. Raises TimeoutError."""
     deadline = clock.monotonic() + within_s
     while not (answer := condition()):

@@ -225,7 +225,7 @@ def _purge_dead_letters(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
 
 def _stale_leader(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
     """Sends a write of a former leader, as if it had been delayed; Redis must refuse it."""
-    process = system.start_stale_leader()
+    process = system.start_program("stale_leader")
     return "Redis", lambda: process.poll() is not None
 
 
@@ -285,18 +285,32 @@ def _pause_under_runs(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]
 
     def pause() -> Iterator[None]:
         pids = [server.pid for server in servers]
+        late_s = system.settings.late_s
+        late_worker = next(one for one in system.processes.values() if one.kind == "worker")
         process_tree.signal_all(pids, signal.SIGKILL if is_restart else signal.SIGSTOP)
-        until_s = clock.monotonic() + fault.amount
-        while clock.monotonic() < until_s:
-            yield
+        if late_s:
+            system.proxy.cut(late_worker.name)
+        yield from _wait(fault.amount)
         if is_restart:
             servers[0].kill()  # waits for its end
             servers[0].start()
         else:
             process_tree.signal_all(pids, signal.SIGCONT)
+        if late_s:
+            yield from _wait(late_s)
+            newcomer = system.start_program("newcomer")
+            while newcomer.poll() is None:
+                yield
+            system.proxy.restore(late_worker.name)
 
     names = ", ".join(server.folder.name for server in servers)
     return names, _until_settled(system, fault, partial(_has_ended, pause()))
+
+
+def _wait(seconds: float) -> Iterator[None]:
+    until_s = clock.monotonic() + seconds
+    while clock.monotonic() < until_s:
+        yield
 
 
 def _has_ended(stages: Iterator[None]) -> bool:

@@ -24,6 +24,14 @@ class PlantedBug:
     wrong: str
     rules: frozenset[str]
     """The rules that it breaks; the checks must report at least one of them."""
+    imports: str = ""
+    """What the wrong Lua needs in addition, as it would follow `--- @import`."""
+
+    def planted_in(self, text: str) -> str:
+        """Returns the text of the file with the bug."""
+        if self.imports:
+            text = text.replace("--- @import", f"--- @import {self.imports}\n--- @import", 1)
+        return text.replace(self.correct, self.wrong)
 
 
 BUGS: Final = {
@@ -40,13 +48,13 @@ BUGS: Final = {
         frozenset({"blame"}),
     ),
     "silence-cancels": PlantedBug(
-        "coordq/work/worker/child/main.py",
+        "coordq/work/worker/child/containment/exclusive_runs.py",
         "is_running and (claim.is_exclusive or",
         "is_running and (True or",
         frozenset({"repeated"}),
     ),
     "silence-stops-nothing": PlantedBug(
-        "coordq/work/worker/child/main.py",
+        "coordq/work/worker/child/containment/exclusive_runs.py",
         "is_running and (claim.is_exclusive or",
         "False and (claim.is_exclusive or",
         frozenset({"not-alone"}),
@@ -73,6 +81,7 @@ BUGS: Final = {
         "    end_task(task, 's', 'null', '')\n"
         "  end\n",
         frozenset({"premature-success"}),
+        "end_task from tasks/lib/finalize_task",
     ),
     "missing-enqueue": PlantedBug(
         "lua/tasks/lib/create_tasks.lua",
@@ -100,8 +109,8 @@ BUGS: Final = {
     ),
     "lost-permit": PlantedBug(
         "lua/limits/lib/limit_state.lua",
-        "    if not held then return end\n",
-        "    if not held or not keep_paid and task.crashes > 0 then return end\n",
+        "  if not held then return end\n",
+        "  if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
     "step-takes-no-permit": PlantedBug(
@@ -130,10 +139,11 @@ BUGS: Final = {
     ),
     "retry-frees-key": PlantedBug(
         "lua/tasks/finish.lua",
-        "    change_counter(task.queue, 'retried', 1)\n",
-        "    change_counter(task.queue, 'retried', 1)\n"
-        "    if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end\n",
+        "  change_counter(task.queue, 'retried', 1)\n",
+        "  change_counter(task.queue, 'retried', 1)\n"
+        "    if has_flag(task, FLAG.HAS_PLACE) then order.leave(task) end\n",
         frozenset({"order"}),
+        "limits/lib/ordered_waiting as order",
     ),
     "ack-on-delivery": PlantedBug(
         "lua/bus/lib/read_unread.lua",
@@ -144,6 +154,7 @@ BUGS: Final = {
         "    release_messages(group, stream, { entry[1] }, '0')\n"
         "  end\n",
         frozenset({"message", "session"}),
+        "release_messages from bus/lib/acknowledge",
     ),
     "one-ack-for-all-groups": PlantedBug(
         "lua/bus/lib/channel.lua",
@@ -174,6 +185,7 @@ BUGS: Final = {
         "now + hold_ms",
         "now + (is_session(stream) and 1 or hold_ms)",
         frozenset({"concurrent"}),
+        "is_session from bus/lib/channel",
     ),
     "extension-counts": PlantedBug(
         "lua/bus/extend_visibility.lua",
@@ -213,22 +225,20 @@ BUGS: Final = {
     "second-child": PlantedBug(
         "lua/tasks/spawn.lua",
         "return answer\n",
-        "local id = read_spawn_request(ARG.request).id\n"
-        "for at = ARG_INDEX.groups, #ARGV do\n"
-        "  if ARGV[at] == id then ARGV[at] = string.sub(id, 1, -4) .. '000' end\n"
-        "end\n"
+        "local id_at = ARG_INDEX.groups + 9\n"
+        "ARGV[id_at] = string.sub(ARGV[id_at], 1, -4) .. '000'\n"
         "if answer[1] == 'ok' then create_task() end\n"
         "return answer\n",
         frozenset({"side-effect"}),
     ),
     "cancel-parent-only": PlantedBug(
         "lua/tasks/lib/retention.lua",
-        "  function retention.cancel_children(task)\n",
-        "  function retention.cancel_children(task)\n    if task then return end\n",
+        "function retention.cancel_children(task)\n",
+        "function retention.cancel_children(task)\n    if task then return end\n",
         frozenset({"descendant"}),
     ),
     "one-answer-for-all-waits": PlantedBug(
-        "coordq/work/handlers/replay/identity.py",
+        "coordq/work/replay/identity.py",
         "return number + 1",
         "return 1",
         frozenset({"answer"}),
@@ -241,8 +251,8 @@ BUGS: Final = {
     ),
     "always-on-success": PlantedBug(
         "lua/flows/lib/propagate_completion.lua",
-        "      if option(task, OPTION.CALLBACK) == string.sub(state, 1, 1) then\n",
-        "      if option(task, OPTION.CALLBACK) == 's' then\n",
+        "    if option(task, OPTION.CALLBACK) == string.sub(state, 1, 1) then\n",
+        "    if option(task, OPTION.CALLBACK) == 's' then\n",
         frozenset({"callback"}),
     ),
     "no-other-version": PlantedBug(
@@ -265,39 +275,39 @@ BUGS: Final = {
         frozenset({"step"}),
     ),
     "first-error-is-shown": PlantedBug(
-        "coordq/work/handlers/replay/steps/steps.py",
+        "coordq/work/replay/steps/steps.py",
         "if delay_s is not None:",
         "if delay_s is not None and step.options.max_attempts > 2:",
         frozenset({"step-retry"}),
     ),
     "one-attempt-too-many": PlantedBug(
-        "coordq/work/handlers/replay/steps/step_options.py",
+        "coordq/work/replay/steps/step_options.py",
         "attempt >= self.max_attempts",
         "attempt > self.max_attempts",
         frozenset({"step-retry"}),
     ),
     "failed-step-runs-again": PlantedBug(
         # A journal that only forgot the failure would get its task held before the step runs.
-        "coordq/work/handlers/replay/steps/steps.py",
+        "coordq/work/replay/steps/steps.py",
         "outcome = await self._begin(step)",
         "outcome = await self._begin(step)\n"
         "        if outcome and outcome.status != SUCCEEDED: return await step.function()",
         frozenset({"replay"}),
     ),
     "replay-in-order-of-calls": PlantedBug(
-        "coordq/work/handlers/replay/scope.py",
+        "coordq/work/replay/scope.py",
         "while not self.is_alone(call) or self.order.missing_before(call.turn):",
         "while False:",
         frozenset({"replay"}),
     ),
     "clean-up-is-forgotten": PlantedBug(
-        "coordq/work/handlers/replay/errors/clean_up.py",
+        "coordq/work/replay/errors/clean_up.py",
         "self._stored = journal.clean_up",
         "self._stored = None",
         frozenset({"compensation"}),
     ),
     "failed-step-keeps-its-words": PlantedBug(
-        "coordq/work/handlers/replay/steps/steps.py",
+        "coordq/work/replay/steps/steps.py",
         "await run.output.withdraw(step.id)",
         "pass",
         frozenset({"output"}),
@@ -373,5 +383,5 @@ def copy_code(bug: PlantedBug, folder: Path) -> dict[str, str]:
         variables["PYTHONSAFEPATH"] = "1"
     text = (folder / bug.file).read_text(encoding="utf-8")
     assert text.count(bug.correct) == 1, f"{bug.file} has changed: {bug.correct!r}"
-    (folder / bug.file).write_text(text.replace(bug.correct, bug.wrong), encoding="utf-8")
+    (folder / bug.file).write_text(bug.planted_in(text), encoding="utf-8")
     return variables

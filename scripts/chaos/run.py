@@ -29,7 +29,7 @@ from chaos.system.system_under_test import SystemUnderTest
 from coordq.base import clock
 from coordq.engine.durability import ALONE_VALID_S
 from coordq.errors import CoordqError, InvalidOption
-from coordq.work.handlers.replay.steps.step_limits import PARKED_MIN_S
+from coordq.work.replay.steps.step_limits import PARKED_MIN_S
 
 TICK_S: Final = 0.05
 RETRY_S: Final = 0.2

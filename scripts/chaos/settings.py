@@ -40,6 +40,9 @@ class ChaosSettings:
     """Failovers of all kinds, on top of `faults`."""
     pauses_s: tuple[float, ...] = (5.0,)
     """The lengths of the long pauses of Redis, on top of `faults` and of `duration_s`."""
+    late_s: float = 0.0
+    """How long after each long pause one worker still cannot reach Redis. A new process then tries
+    to reclaim its tasks. Within the grace period of one lease, this excuses no repeated run."""
     seed: int = 1
     engine: str = "single"
     """single, sentinel or cluster."""

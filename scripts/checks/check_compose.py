@@ -23,9 +23,7 @@ import time
 from collections.abc import Callable
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 GUIDE: Final = ROOT / "docs/examples/production/image"
@@ -59,7 +57,7 @@ def expect(found: object, wanted: object, what: str) -> None:
         raise ComposeCheckFailed(f"{what}: expected {wanted!r:.200}, but found {found!r:.200}")
 
 
-def wait_for(condition: Callable[[], T], what: str) -> T:
+def wait_for[T](condition: Callable[[], T], what: str) -> T:
     """Returns the first true value of a condition."""
     deadline = time.monotonic() + WAIT_S
     while not (value := condition()):
@@ -166,6 +164,8 @@ def check_start(project: ComposeProject) -> None:
     project.up()
     answer = project.compose("exec -T worker coordq enqueue echo text=hi --wait")
     expect(answer, "hi", "The first task")
+    refusal = project.compose("exec -T redis sh -c 'redis-cli ping || true'")
+    expect(refusal.partition(" ")[0], "NOAUTH", "Redis without its password")
     status, _ = project.get("dashboard", 8075, "/")
     expect(status, 403, "The dashboard without a token")
     for container in project.compose("ps --quiet").split():
@@ -237,7 +237,7 @@ def wait_for_health(project: ComposeProject, container: str) -> None:
 
 
 def check_restart(project: ComposeProject) -> None:
-    """Results and unfinished tasks survive `down`, and `up` with a password."""
+    """Results and unfinished tasks survive `down`, and `up` with another password."""
     project.compose("stop worker")
     for container in project.compose("ps --all --quiet worker").split():
         expect(project.inspect(container)["State"]["ExitCode"], 0, "A worker's exit code")

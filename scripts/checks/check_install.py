@@ -33,7 +33,7 @@ from packaging.utils import canonicalize_name
 ROOT: Final = Path(__file__).resolve().parents[2]
 PYPROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT: Final = PYPROJECT["project"]
-PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS: Final = ("3.14", "3.15")
 PLATFORMS: Final = {
     "manylinux_2_28_x86_64": {"sys_platform": "linux", "platform_machine": "x86_64"},
     "manylinux_2_28_aarch64": {"sys_platform": "linux", "platform_machine": "aarch64"},
@@ -57,8 +57,10 @@ with coordq.connect() as client:
     client.agents.register("ada", tasks=["greet"])
     with subprocess.Popen("coordq a2a --port 0 --json".split(), stdout=subprocess.PIPE) as server:
         try:
-            url = json.loads(server.stdout.readline())["url"] + "/agents/ada"
-            answer = httpx.post(url, json=call, headers={"A2A-Version": "1.0"}, timeout=60).json()
+            printed = json.loads(server.stdout.readline())
+            url = printed["url"] + "/agents/ada"
+            headers = {"A2A-Version": "1.0", "Authorization": "Bearer " + printed["token"]}
+            answer = httpx.post(url, json=call, headers=headers, timeout=60).json()
             assert client.tasks.get(answer["result"]["task"]["id"]).args == {"text": "hello"}
         finally:
             server.terminate()
@@ -181,7 +183,7 @@ with coordq.connect() as client:
 import coordq
 with coordq.connect() as client:
     routes = {"billing": ["a refund of my payment"], "travel": ["a flight to Rome"]}
-    client.routing.configure(routes=routes)
+    client.routing.configure(routes=routes, embedder="lexical")
     assert client.routing.route("a refund of my last payment").route == "billing"
 """,
     "rq": """
@@ -197,7 +199,7 @@ with coordq.connect("embedded://data"):
 import coordq
 with coordq.connect() as client:
     routes = {"billing": ["a refund of my payment"], "travel": ["a flight to Rome"]}
-    client.routing.configure(routes=routes, embedder="semantic")
+    client.routing.configure(routes=routes)
     assert client.routing.route("I want my money back").route == "billing"
     client.memory.add("a refund of my payment")
     assert client.memory.search("money back")
@@ -295,13 +297,13 @@ def run(*command: str | Path, **options: Any) -> str:
 
 
 def find_python(version: str) -> str | None:
-    """The path of a Python such as 3.13, on PATH or among those of pyenv."""
+    """The path of a Python such as 3.15, on PATH or among those of pyenv."""
     name = f"python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
     for program in (name, *map(str, pyenv.glob(f"versions/{version}.*/bin/{name}"))):
         try:
             return run(program, "-c", "import sys; print(sys.executable)").strip()
-        except (OSError, CheckFailed):
+        except OSError, CheckFailed:
             continue
     return None
 
@@ -346,8 +348,6 @@ class Installer:
         self._wheel = self._build("--wheel")
         run(sys.executable, "-m", "venv", folder / "pip")
         self._pip = (folder / "pip/bin/python", "-m", "pip", "--disable-pip-version-check")
-        # The pip that comes with an early Python 3.11 cannot run on newer Pythons.
-        run(*self._pip, "install", "--quiet", "pip>=25.1")
 
     def _build(self, kind: str) -> Path:
         """Build the `--wheel` or the `--sdist`, and return its file."""
@@ -422,6 +422,8 @@ class Installer:
             raise CheckFailed("USES has no program for it")
         user = self._install(sys.executable, f"[{extra}]", constraints=constraints)
         user["env"] |= {name: value for name, value in os.environ.items() if HUB.fullmatch(name)}
+        # Some machines set this to years, on which httpcore2 overflows.
+        user["env"]["HF_HUB_ETAG_TIMEOUT"] = "300"
         run("python", "-c", USES[extra], **user)
 
     def check_lowest_versions_of_extra(self, extra: str) -> None:
@@ -468,7 +470,7 @@ def passes(name: str, check: Callable[[], None]) -> bool:
 def main() -> int:
     """Run all checks; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("pythons", nargs="*", default=["3.11", "3.13"], help="default: 3.11 3.13")
+    parser.add_argument("pythons", nargs="*", default=PYTHONS, help=f"default: {' '.join(PYTHONS)}")
     parser.add_argument("--short", action="store_true", help="only what .ci/run needs")
     options = parser.parse_args()
     extras = sorted(PROJECT["optional-dependencies"])

@@ -72,7 +72,7 @@ def up_to_date(page: Path) -> str:
 def skill() -> str:
     """Returns the page of rules without its links, since the wheel has no other pages."""
     rules, _, _further_reading = (DOCS / "agents/rules.md").read_text().rstrip().rpartition("\n\n")
-    return SKILL_HEADER + re.sub(r"\[([^]]+)\]\([^)]+\.md\)", r"\1", rules) + "\n"
+    return SKILL_HEADER + re.sub(r"\[([^]]+)\]\([^)]+\.md[^)]*\)", r"\1", rules) + "\n"
 
 
 def generate() -> dict[Path, str]:

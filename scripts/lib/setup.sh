@@ -2,23 +2,24 @@
 #
 # set_up GROUP makes .venv at the top of the checkout, and installs coordq (editable) and a dependency
 # group of pyproject.toml. It takes the versions in constraints.txt, so that no new release breaks it.
-# Needs Python 3.11 or newer; takes uv if it is on PATH, else venv and pip.
+# Needs Python 3.14 or newer, and prefers that of .python-version; takes uv if it is on PATH, else venv and pip.
 # A second call does nothing until one of these files changes. Remove .venv to start over.
 #
 # CONSTRAINTS names another file of versions; empty, the newest that pyproject.toml allows are taken.
 
 CONSTRAINTS=${CONSTRAINTS-constraints.txt}
+preferred=$(cat .python-version) # not 3.15, for which onnxruntime (the extra `semantic`) has no build
 
 say() {
     printf '%s\n' "$*" >&2
 }
 
-runs() { # runs PYTHON: does it run, and is it at least 3.11?
-    "$1" -c "import sys; sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1
+runs() { # runs PYTHON: does it run, and is it at least 3.14?
+    "$1" -c "import sys; sys.exit(sys.version_info < (3, 14))" >/dev/null 2>&1
 }
 
 find_python() {
-    for name in "${PYTHON:-python3}" python3.14 python3.13 python3.12 python3.11 python3 python; do
+    for name in "${PYTHON:-python$preferred}" python3 python3.15 python; do
         if runs "$name"; then
             printf '%s\n' "$name"
             return
@@ -29,11 +30,11 @@ find_python() {
 make_venv() { # make_venv PYTHON
     rm -rf .venv
     if command -v uv >/dev/null 2>&1; then
-        uv venv --quiet --python "${1:-3.12}" .venv # without a PYTHON, uv fetches one
+        uv venv --quiet --python "${1:-$preferred}" .venv # without a PYTHON, uv fetches one
     elif [ -z "$1" ]; then
-        say "coordq needs Python 3.11 or newer, and there is none on PATH."
-        say "Install one (apt install python3 python3-venv, brew install python@3.12), or install uv,"
-        say "or name one: PYTHON=/path/to/python3.12 $0"
+        say "coordq needs Python 3.14 or newer, and there is none on PATH."
+        say "Install one (from python.org, or brew install python@$preferred), or install uv,"
+        say "or name one: PYTHON=/path/to/python$preferred $0"
         return 1
     elif ! "$1" -c "import ensurepip, venv" >/dev/null 2>&1; then
         say "$("$1" --version) cannot make a virtual environment: ensurepip is missing."
@@ -52,8 +53,6 @@ pip_install() { # pip_install ARGUMENTS
         # uv leaves out the bytecode, and tests start thousands of processes
         uv pip install --quiet --compile-bytecode --python .venv/bin/python "$@"
     else
-        # older ones do not know dependency groups
-        .venv/bin/python -m pip install -q --disable-pip-version-check "pip>=25.1" || return 1
         # setuptools warns every editable install that it is one
         PYTHONWARNINGS=ignore .venv/bin/python -m pip install -q --disable-pip-version-check "$@"
     fi

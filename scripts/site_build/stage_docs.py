@@ -51,7 +51,12 @@ NAME_PAGES: Final = {
     "context": ("Context", ("coordq.work.handlers.context",)),
     "handlers": (
         "Handlers",
-        ("coordq.work.handlers", "coordq.work.process", "coordq.work.tasks.control_exceptions"),
+        (
+            "coordq.work.handlers",
+            "coordq.work.replay",
+            "coordq.work.process",
+            "coordq.work.tasks.control_exceptions",
+        ),
     ),
     "flow": ("Flows and nodes", ("coordq.work.flows",)),
     "task-values": ("Values of tasks", ("coordq.work", "coordq.base")),

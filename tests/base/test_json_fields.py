@@ -30,9 +30,9 @@ def field_names(kind: Any) -> set[str]:
 @pytest.mark.integration
 def test_hidden_fields_and_added_properties_exist() -> None:
     """These names stand in quotes, so a renamed field is easily missed, and shown after all."""
-    needs_django_6 = "coordq.integrations.django.backend"
+    needs_a_project = "coordq.integrations.django."
     for module in pkgutil.walk_packages(coordq.__path__, "coordq."):
-        if not module.name.startswith(("coordq.workers", "coordq.__main__", needs_django_6)):
+        if not module.name.startswith(("coordq.workers", "coordq.__main__", needs_a_project)):
             import_module(module.name)
     found = list(kinds(JSONFields))
     missing = [

@@ -30,18 +30,14 @@ def test_a_child_finds_the_folders_of_the_application_but_not_those_of_python(
         assert os.environ["PYTHONPATH"].split(os.pathsep) == [str(tmp_path), "own"]
 
 
-def test_a_child_replaces_only_the_value_that_its_parent_has_replaced(
+def test_a_child_is_told_which_value_its_parent_has_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Only code that names the old value follows the parent's option."""
     monkeypatch.setenv("COORDQ_URL", "old")
+
     assert settings.override_variables({"URL": "old"}) == {"COORDQ_URL": "old"}
-    assert settings.get_replacement("URL", None) is None
-
-    for name, value in settings.override_variables({"URL": "new"}).items():
-        monkeypatch.setenv(name, value)
-
-    assert [settings.get_replacement("URL", url) for url in ("old", "other")] == ["new", "other"]
+    assert settings.override_variables({"URL": "new"})["COORDQ_REPLACED_URL"] == "old"
 
 
 def test_a_chosen_module_of_django_settings_replaces_that_of_the_environment(

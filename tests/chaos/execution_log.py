@@ -159,7 +159,7 @@ class Producer:
         args = self._books.args(number)
         try:
             handle = self._client.tasks.enqueue("record", args)
-        except (RedisFull, QueueFull):
+        except RedisFull, QueueFull:
             self.refused += 1
             return
         self.acknowledged[handle.id] = number

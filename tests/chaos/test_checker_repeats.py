@@ -10,7 +10,7 @@ from chaos.checks.repeats import check_repeats
 from chaos.history.history import FaultSpan, History, TaskRun, read_history
 from chaos.history.lost_writes import ACKNOWLEDGED
 from chaos.workload.containers import KILLED
-from chaos.workload.listeners import UNORDERED
+from chaos.workload.listeners import ORDERED, UNORDERED
 from tests.chaos.history_builder import START_MS, A, B, HistoryBuilder, broken_rules
 from tests.chaos.message_builder import ONE, handle
 
@@ -28,7 +28,7 @@ def fault(kind: str, pid: int | None, lasts_ms: int = 3000, *, after_ms: int = 1
 def with_faults(*faults: FaultSpan) -> HistoryBuilder:
     builder = HistoryBuilder()
     builder.history.faults = faults
-    builder.history.workers = {CHILD: WORKER, SIBLING: WORKER}
+    builder.history.workers = {CHILD: {WORKER}, SIBLING: {WORKER}}
     return builder
 
 
@@ -42,10 +42,10 @@ def run_task(builder: HistoryBuilder, end: str = "lease-expired", *, limiter: st
     return run
 
 
-def run_listener_twice(builder: HistoryBuilder, outcome: str = "") -> None:
-    handle(builder, ONE, UNORDERED, outcome=outcome, process=f"run-{CHILD}")
+def run_listener_twice(builder: HistoryBuilder, outcome: str = "", group: str = UNORDERED) -> None:
+    handle(builder, ONE, group, outcome=outcome, process=f"run-{CHILD}")
     builder.wait(RUN_MS)
-    handle(builder, ONE, UNORDERED, process="run-21", attempt=2)
+    handle(builder, ONE, group, process="run-21", attempt=2)
 
 
 def findings(history: History) -> list[str]:
@@ -60,6 +60,7 @@ CAUSES = {
     "its child is frozen": [fault("stop-child", CHILD)],
     "its worker is frozen": [fault("stop-worker", WORKER)],
     "its worker is cut off": [fault("cut-worker", WORKER)],
+    "a short cut in a failover": [fault("cut-worker", WORKER, 600), fault("redis-failover", None)],
     "short ones add up": [fault("cut-worker", WORKER, 600), fault("stop-worker", WORKER, 600)],
 }
 NO_CAUSES = {
@@ -160,6 +161,14 @@ def test_silence_stops_only_a_task_that_runs_alone(
     assert findings(builder.history) == expected
 
 
+@pytest.mark.parametrize(("group", "expected"), [(ORDERED, []), (UNORDERED, ["repeated"])])
+def test_silence_stops_only_an_ordered_listener(group: str, expected: list[str]) -> None:
+    builder = with_faults(fault("long-pause", None, 5000))
+    run_listener_twice(builder, group=group)
+
+    assert findings(builder.history) == expected
+
+
 @pytest.mark.parametrize(
     ("limiter", "kind", "expected"),
     [
@@ -197,4 +206,4 @@ def test_the_journals_say_in_which_process_and_worker_a_task_ran(tmp_path: Path)
     history = read_history(tmp_path)
 
     assert [run.pid for run in history.runs.values()] == [CHILD, SIBLING]
-    assert history.workers == {CHILD: WORKER, SIBLING: WORKER}
+    assert history.workers == {CHILD: {WORKER}, SIBLING: {WORKER}}

@@ -53,8 +53,11 @@ WITH_BATCHES: dict[str, Any] = {"seed": 45, "duration_s": 15, "faults": 0, "mess
 OF_STEP_LIMITS = ("step-takes-no-permit", "step-takes-no-start", "bucket-refills-too-fast")
 OF_PAUSES = ("silence-cancels", "no-grace-for-claims", "no-grace-for-messages")
 WITH_PAUSES = {"only": ["long-pause"], "faults": 0, "pauses_s": [3, 3], "tasks": 200, "workers": 3}
+WITH_LATE_WORKER = WITH_PAUSES | {"pauses_s": [7], "lease_s": 5.0, "late_s": 0.5}
+"""Otherwise all heartbeats may arrive together after a pause, and no grace is needed."""
 SETTINGS_OF: dict[str, dict[str, Any]] = {
     **dict.fromkeys(OF_PAUSES, WITH_PAUSES),
+    "no-grace-for-claims": WITH_LATE_WORKER,
     "silence-stops-nothing": {
         "only": ["cut-worker"],
         "faults": 12,
@@ -197,7 +200,16 @@ def test_the_same_run_without_a_bug_is_clean(folders: dict[str, Path]) -> None:
 
     assert report["violations"] == []
     assert report["figures"]["stale finishes refused"] > 0
-    assert "refused" in (folders[CLEAN] / "stale-leader.log").read_text()
+    assert "refused" in (folders[CLEAN] / "stale_leader.log").read_text()
+
+
+def test_a_worker_that_comes_back_late_keeps_its_claims(tmp_path: Path) -> None:
+    """So the run with `no-grace-for-claims` finds its bug, and not an effect of its fault."""
+    settings = json.dumps(SETTINGS | WITH_LATE_WORKER)
+    command = [sys.executable, "-c", _RUN, str(tmp_path / "run"), settings]
+    subprocess.run(command, env=environment(), check=True, timeout=RUN_MAX_S)
+
+    assert report_in(tmp_path / "run")["violations"] == []
 
 
 @pytest.mark.parametrize("bug", BUGS)

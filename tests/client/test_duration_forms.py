@@ -206,7 +206,7 @@ def test_a_handler_takes_text_for_its_durations(client: Client) -> None:
 
 def test_zero_as_text_is_zero() -> None:
     """Unlike 0, the text is true."""
-    assert TaskOptions(delay="0s", at=5, unique_for="0s").delay == 0
+    assert TaskOptions(delay="0s", at=1e9, unique_for="0s").delay == 0
     with pytest.raises(InvalidOption, match="needs delay"):
         TaskOptions(unique="key", on_duplicate="debounce", delay="0s")
 

@@ -20,10 +20,6 @@ from tests.work.manual_worker import claim_task, succeed
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.filterwarnings(
-        # forking beside threads is what these tests are about
-        "ignore:This process .* is multi-threaded:DeprecationWarning"
-    ),
 ]
 
 
@@ -154,6 +150,39 @@ def test_a_fork_beside_the_first_sync_client_does_not_hang(url: str, how: str, m
     subprocess.run(command, timeout=120, check=True)
 
 
+LIST_UNGUARDED_IMPORTS = """
+import asyncio, sys
+from coordq import connect, connect_async
+from coordq.base import features
+
+class Finder:
+    def find_spec(self, name, *_):
+        if not features.loading.get()._is_owned():
+            print(name)
+
+async def use_async():
+    async with connect_async(sys.argv[1]) as client:
+        await client.tasks.enqueue("job")
+
+loop = asyncio.new_event_loop()
+loop.run_until_complete(asyncio.to_thread(int))
+sys.meta_path.insert(0, Finder())
+if sys.argv[2] == "async":
+    loop.run_until_complete(use_async())
+else:
+    connect(sys.argv[1]).tasks.enqueue("job")
+"""
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_forks_wait_for_all_imports_of_the_first_enqueue(url: str, kind: str) -> None:
+    """Python and redis-py import some modules lazily, and others in each release."""
+    command = [sys.executable, "-c", LIST_UNGUARDED_IMPORTS, url, kind]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+
+    assert done.stdout == ""
+
+
 OUTLIVE_MAIN_THREAD = """
 import sys, threading, coordq
 client = coordq.connect(sys.argv[1])
@@ -167,7 +196,6 @@ threading.Thread(target=work).start()
 """
 
 
-@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 may start no threads by then")
 def test_a_thread_can_use_consensus_after_the_main_thread(
     new_server: Callable[..., Server],
 ) -> None:
@@ -334,3 +362,40 @@ def test_namespaces_do_not_see_each_other(client: Client, redis_url: str) -> Non
     client.tasks.enqueue("job")
     with coordq.connect(redis_url, namespace="elsewhere-" + client.namespace[-8:]) as other:
         assert other.stats().queues == ()
+
+
+FORK_WHILE_A_LOOP_SPAWNS = """
+import asyncio, os, threading, uvloop
+from coordq.base import subprocesses
+import coordq.coordination.memory.stores.sqlite_store  # It has a fork hook with locks.
+
+def fork():
+    if (pid := os.fork()) == 0:
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+
+other = threading.Thread(target=fork)
+
+def let_the_other_thread_fork():
+    if threading.current_thread() is not other:
+        other.start()
+        other.join(0.5)  # It ends at once unless its fork has to wait.
+
+async def main():
+    process = await asyncio.create_subprocess_exec("true")
+    print(await process.wait())
+
+subprocesses.track()
+os.register_at_fork(before=let_the_other_thread_fork)
+uvloop.run(main())
+other.join()
+"""
+
+
+def test_a_fork_survives_that_a_loop_starts_a_process_meanwhile() -> None:
+    """The fork handler that uvloop arms for its own child must not run in another."""
+    pytest.importorskip("uvloop")
+    command = [sys.executable, "-c", FORK_WHILE_A_LOOP_SPAWNS]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+
+    assert done.stdout.replace("\n", "") == "00", done.stderr

@@ -263,22 +263,12 @@ def test_the_rights_are_checked_once(new_server: Callable[..., Server], namespac
     assert b"cmdstat_evalsha:calls=1," in own.ask("INFO", "commandstats")
 
 
-@pytest.mark.parametrize(
-    "reply",
-    [
-        (
-            "ERR Error running script (call to f_1): @user_script:{0}: @user_script: {0}: The user "
-            "executing the script can't run this command or subcommand"
-        ),
-        (
-            "ERR The user executing the script can't run this command or subcommand script: 1, on "
-            "@user_script:{0}."
-        ),
-    ],
-    ids=["6.2", "7.0"],
-)
-def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
-    """These are their real replies, which have only the number of the line."""
+def test_the_command_is_named_though_an_old_server_does_not() -> None:
+    """The real reply of Redis 7.0 has only the number of the line."""
+    reply = (
+        "ERR The user executing the script can't run this command or subcommand script: 1, on "
+        "@user_script:{0}."
+    )
     lines = scripts.load("engine/hello").source.split("\n")
     number = next(at for at, line in enumerate(lines, 1) if "HSETNX" in line)
     refusal = redis.ResponseError(reply.format(number).removeprefix("ERR "))

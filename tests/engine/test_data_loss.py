@@ -25,15 +25,15 @@ from coordq.interfaces.checks.durability_checks import check_data_losses
 from coordq.interfaces.checks.inspection import Inspection
 from coordq.testing import InProcessWorker
 from coordq.work.flows.calls import stage_pages
-from coordq.work.tasks.journal.model import WriteLabel
+from coordq.work.journal.model import WriteLabel
 from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.raising import raises_code
 from tests.redis_users import add_user
 from tests.replicas import Pair, cut
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.journal.output_helpers import emit_call
 from tests.work.shard_client import ShardClient
-from tests.work.tasks.output_helpers import emit_call
 
 pytestmark = pytest.mark.integration
 

@@ -382,7 +382,10 @@ def test_an_operator_can_look_and_turn_it_off_without_replicas(
 def test_a_stall_costs_no_lease_and_work_goes_on_with_one_replica(
     trio: Trio, client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:
-    """The second task is claimed during the stall, which lasts longer than the lease."""
+    """The second task is claimed during the stall, which lasts longer than the lease.
+
+    That claim arrives so late that the worker may give it back unstarted, and claim it again.
+    """
     gate = tmp_path / "gate"
     new_worker(trio.master.url, beat_s=0.5, lease_s=4)
     handles = [client.tasks.enqueue("gated", {"path": str(gate)})]
@@ -394,7 +397,10 @@ def test_a_stall_costs_no_lease_and_work_goes_on_with_one_replica(
         gate.touch()
         assert [handle.result(timeout=PATIENT_S) for handle in handles] == [1, 1]
 
-    assert not {"lease-expired", "released"} & {event.kind for event in client.events()}
+    events = {(event.subject, event.kind) for event in client.events()}
+    assert not {(handle.id, "lease-expired") for handle in handles} & events
+    assert (handles[0].id, "released") not in events
+    assert len(started(gate)) == 2
 
 
 @pytest.mark.long
@@ -655,7 +661,9 @@ def test_a_missing_replica_is_required_until_its_grace_is_over(
     url: str, missing_for_ms: int | None, required: list[bytes]
 ) -> None:
     """It may just have been promoted. After that, work has to go on without it."""
-    prepare = Call("durability/prepare_wait", 0, (1, 0, 1, "", ""), durability.WaitPlan.read)
+    prepare = Call(
+        "durability/prepare_wait", 0, (1, 0, 1, "", ""), durability.WaitPlan.read, raw=True
+    )
     with durability.skip_replica_wait(), connect(url) as client:
         shard = ShardClient(client.engine)
         shard.run(prepare)

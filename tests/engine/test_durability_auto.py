@@ -67,7 +67,7 @@ def waiting_client(url: str, namespace: str = "main") -> Client:
 
 def plan_of(client: Client, *, near: bytes = b"", far: bytes = b"") -> WaitPlan:
     with skip_replica_wait():
-        call = Call("durability/prepare_wait", 0, (0, 0, 1, near, far), WaitPlan.read)
+        call = Call("durability/prepare_wait", 0, (0, 0, 1, near, far), WaitPlan.read, raw=True)
         return client.engine.run(call)
 
 
@@ -344,6 +344,22 @@ def test_a_failover_that_lost_nothing_raises_no_alarm(
         if not is_checked_first:
             client.engine.execute(0, "EXISTS", META)
         assert client.fleet.data_losses() == []
+
+
+def test_the_first_call_after_a_replica_has_found_the_new_primary_waits(pair: Pair) -> None:
+    """A second failover can follow within a second."""
+    waiting_client(pair.master.url).close()
+    promote(pair)
+
+    with waiting_client(pair.replica.url) as client:
+        assert not client.engine.durability.is_waiting(0)
+        pair.master.settings["replicaof"] = f"127.0.0.1 {pair.replica.port}"
+        pair.master.start()
+        wait_for_replication(pair.replica)
+
+        client.tasks.enqueue("job")
+
+        assert client.engine.durability.is_waiting(0)
 
 
 def test_a_failover_is_a_possible_loss_if_calls_could_not_wait(pair: Pair) -> None:

@@ -300,6 +300,22 @@ def test_nothing_is_shown_if_a_password_may_begin_anywhere() -> None:
     assert mask_password(f"redis://:{SECRET}?password=x@db") == "***"
 
 
+@pytest.mark.parametrize("server", ["redis://ada@db", "redis+cluster://ada@a,b"])
+def test_the_password_can_come_from_a_file(tmp_path: Path, server: str) -> None:
+    """The URL that a worker passes on names only the file."""
+    url = f"{server}?password_file={tmp_path / 'password'}"
+    with pytest.raises(InvalidInput, match="password_file cannot be used"):
+        parse(url)
+    (tmp_path / "password").write_text("open sesame\n")
+
+    address = parse(parse(url).url)
+
+    assert (address.options["username"], address.options["password"]) == ("ada", "open sesame")
+    assert "sesame" not in address.url
+    with pytest.raises(InvalidInput, match="leave out the password"):
+        parse(url.replace("ada@", "ada:other@"))
+
+
 def test_a_path_may_contain_an_at_sign() -> None:
     """It is no password there."""
     assert parse("embedded:///srv/ada@home").path == "/srv/ada@home"
@@ -317,3 +333,23 @@ def test_a_suggested_url_keeps_its_durability() -> None:
     error = wrong_url(parse("rediss://h?durability=replicas"), "does not use TLS", "redis://h")
 
     assert str(error).endswith("Use redis://h?durability=replicas")
+
+
+@pytest.mark.parametrize("rest", ["://:pw@host/2", "s://host", "+sentinel://a,b/main"])
+def test_valkey_may_stand_for_redis(rest: str) -> None:
+    assert parse(f"valkey{rest}") == parse(f"redis{rest}")
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ('"redis://:hunter2@host:6379"', '"redis://:***@host:6379"'),
+        ('"redis://host:6379"', '"redis://host:6379"'),
+        ("'valkey://ada:hunter2'", "'valkey://ada:***"),
+    ],
+)
+def test_quotes_around_a_url_are_named_as_the_fault(url: str, shown: str) -> None:
+    with pytest.raises(InvalidInput, match="remove the quotes") as caught:
+        parse(url)
+
+    assert caught.value.facts["url"] == shown

@@ -79,34 +79,6 @@ def test_an_open_ended_script_takes_any_number_of_arguments(folder: Path) -> Non
     script.check(100)
 
 
-def test_includes_are_joined_once_and_in_order(folder: Path) -> None:
-    """Two libraries that include a third share it."""
-    (folder / "lib/c.lua").write_text("--[[\nlib/c: c.\n]]\nlocal c = 1\n")
-    (folder / "lib/a.lua").write_text("--[[\nlib/a: a.\n]]\n--- @include lib/c\nlocal a = c\n")
-    (folder / "lib/b.lua").write_text("--[[\nlib/b: b.\n]]\n--- @include lib/c\nlocal b = c\n")
-    (folder / "group/script.lua").write_text(
-        HEADER + "--- @include lib/a\n--- @include lib/b\nreturn a + b\n"
-    )
-
-    source = load("group/script").source
-
-    assert [line for line in source.split("\n") if line] == [
-        "local c = 1",
-        "local a = c",
-        "local b = c",
-        "return a + b",
-    ]
-
-
-def test_circular_includes_are_joined_once(folder: Path) -> None:
-    """The loader must not recurse for ever."""
-    (folder / "lib/a.lua").write_text("--[[\na\n]]\n--- @include lib/b\nlocal a = 1\n")
-    (folder / "lib/b.lua").write_text("--[[\nb\n]]\n--- @include lib/a\nlocal b = 1\n")
-    (folder / "group/script.lua").write_text(HEADER + "--- @include lib/a\nreturn 1\n")
-
-    assert load("group/script").source.count("local a = 1") == 1
-
-
 @pytest.mark.parametrize("name", ["group/nothing", "nothing/script", "group/../../secret"])
 def test_a_missing_script_says_so(folder: Path, name: str) -> None:
     """The installation is broken; the message says what to do."""
@@ -115,9 +87,9 @@ def test_a_missing_script_says_so(folder: Path, name: str) -> None:
         load(name)
 
 
-def test_a_missing_library_is_named(folder: Path) -> None:
-    """The script that includes it is not the file to look for."""
-    (folder / "group/script.lua").write_text(HEADER + "--- @include lib/nothing\n")
+def test_a_missing_module_is_named(folder: Path) -> None:
+    """The script that imports it is not the file to look for."""
+    (folder / "group/script.lua").write_text(HEADER + "--- @import a from lib/nothing\nreturn a\n")
 
     with raises_code("script-missing", match=r"lua/lib/nothing\.lua"):
         load("group/script")
@@ -132,7 +104,7 @@ def test_a_script_without_a_header_is_refused(folder: Path) -> None:
 
 
 @pytest.mark.integration
-def test_names_lists_scripts_and_no_libraries() -> None:
+def test_names_lists_scripts_and_no_modules() -> None:
     """`coordq doctor` checks this list."""
     names = scripts.names()
 
@@ -229,12 +201,3 @@ def test_no_code_has_two_names() -> None:
         values = [value for name, value in vars(group).items() if name.isupper()]
         letters = [value for value in values if isinstance(value, str)]
         assert len(letters) == len(set(letters)), group
-
-
-def test_an_include_in_a_block_counts_only_there(folder: Path) -> None:
-    """Its locals are not visible after the block."""
-    (folder / "lib/a.lua").write_text("--[[\na\n]]\nlocal a\n")
-    block = "do\n  --- @include lib/a\n\n  --- @include lib/a\nend\n"
-    (folder / "group/script.lua").write_text(f"{HEADER}{block}--- @include lib/a\n{block}")
-
-    assert " ".join(load("group/script").source.split()) == "do local a end local a do end"

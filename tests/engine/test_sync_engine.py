@@ -50,7 +50,7 @@ def test_one_thread_uses_one_connection(engine: Engine) -> None:
 
 @pytest.mark.parametrize("seconds", [-1.0, 0.0, 0.0004, 0.001, 0.0019])
 def test_the_shortest_blocking_call_times_out(engine: Engine, seconds: float) -> None:
-    """Redis 6.2 blocks for ever with a timeout of a millisecond or less."""
+    """Redis before 7.0.8 blocks for ever with a timeout of a millisecond or less."""
     assert engine.execute(0, "BLPOP", "nothing", blocking(seconds)) is None
 
 

@@ -131,14 +131,13 @@ def test_a_sentinel_group_goes_back_to_tasks_that_have_expired_since(server_bina
     """Only Redis is restored here, so the large values must have been retained."""
     with SentinelGroup(server_binary, down_after_ms=600_000, appendonly="yes") as group:
         assert group.sentinel is not None
-        follow("Keep large values", COORDQ_URL=group.url)
         work = WaitingWork(group.url)
         follow("Back up Redis", REDIS=group.master.url)
         work.finish(group.url)
         with coordq.connect(group.url) as client:
             expire(client, work.run_id)
             expire(client, work.ready_id)
-            sweep_later(client)
+            sweep_later(client, days=7)
 
         for server in (group.sentinel, group.master, group.replica):
             server.stop()

@@ -26,7 +26,7 @@ def _totals(engine: Engine) -> tuple[int, int]:
 
 def measure(engine: Engine, call: Call[Any]) -> Cost:
     """Runs a call page by page."""
-    page: Call[Any] = replace(call, read=list, paged=False)
+    page: Call[Any] = replace(call, read=list, paged=False, raw=True)
     calls = commands = sent_bytes = 0
     while True:
         before = _totals(engine)
@@ -36,5 +36,5 @@ def measure(engine: Engine, call: Call[Any]) -> Cost:
         commands = max(commands, after[0] - before[0])
         sent_bytes = max(sent_bytes, after[1] - before[1])
         if not (call.paged and reply[0]):
-            return Cost(call.read(reply), calls, commands, sent_bytes)
+            return Cost(call.parse(reply), calls, commands, sent_bytes)
         page = next_page(call, reply)

@@ -60,7 +60,7 @@ def test_agents_that_move_to_a_worker_between_two_pages_stay_online(shard: Shard
     names, call = WORKERS[:100], calls.expire_agents(1)
     for name in names:
         shard.execute("HSET", shard.key("external-agents"), name, "1 60000 ")
-    cursor, (left,), _ = shard.run(Call(call.script, 0, call.args, list))
+    cursor, (left,), _ = shard.run(Call(call.script, 0, call.args, list, raw=True))
     shard.heartbeat(worker="w", info=b"{}")
     shard.run(calls.set_hosted_agents("w", dict.fromkeys(names, AgentProfile())))
 

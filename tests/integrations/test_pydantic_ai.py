@@ -18,6 +18,7 @@ from pydantic import BaseModel, Field, HttpUrl, SecretStr
 import coordq
 from coordq import Client, Context
 from coordq.errors import TaskFailed
+from coordq.integrations.agent_core.provider_errors import FREE_WAITS_MAX
 from coordq.testing import FakeContext, InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
@@ -210,6 +211,52 @@ def test_an_event_handlers_changes_to_deps_are_restored(client: Client, *, emit:
 
     assert seen.count("part_start") == 3
     assert seen.count("function_tool_result") == 2
+
+
+def test_an_event_handlers_changes_to_its_closure_are_restored(client: Client) -> None:
+    async def handler(_ctx: Context) -> list[str]:
+        seen: list[str] = []
+
+        async def note_events(_run: Any, events: Any) -> None:
+            seen.extend([event.event_kind async for event in events])
+
+        await new_agent(("search", 1), event_stream_handler=note_events).run("hello")
+        return seen
+
+    seen, _ = replayed(client, handler)
+
+    assert (seen.count("part_start"), seen.count("function_tool_result")) == (2, 1)
+
+
+def test_changes_through_a_callback_in_deps_are_restored(client: Client) -> None:
+    agent = new_agent(("note", 1))
+
+    @agent.tool
+    def note(run: RunContext[Any], n: int) -> None:
+        run.deps["on_note"](n)
+
+    async def handler(_ctx: Context) -> list[int]:
+        notes: list[int] = []
+        await agent.run("hello", deps={"on_note": notes.append})
+        return notes
+
+    assert replayed(client, handler)[0] == [1]
+
+
+def test_a_tool_whose_own_model_is_always_told_to_wait_ends(client: Client) -> None:
+    agent = new_agent(("delegate", 1))
+
+    @agent.tool_plain
+    async def delegate(n: int) -> int:
+        paid.append("delegate")
+        if paid.count("delegate") > 2 * FREE_WAITS_MAX:
+            return n
+        raise ModelHTTPError(429, "busy", headers={"retry-after": "0.001"})
+
+    with pytest.raises(TaskFailed, match="429"):
+        replayed(client, lambda _: output(agent))
+
+    assert paid.count("delegate") == FREE_WAITS_MAX + 3
 
 
 @pytest.mark.parametrize("toolset_id", [None, "extra"])
@@ -555,7 +602,8 @@ def failing(name: str, *statuses: int) -> FunctionModel:
     async def stream(*_: Any) -> AsyncIterator[str]:
         paid.append(name)
         for status in statuses[paid.count(name) - 1 :]:
-            raise ModelHTTPError(status, name, headers={"retry-after-ms": "1"})
+            headers = {"retry-after-ms": "1"} if status == 429 else {}
+            raise ModelHTTPError(status, name, headers=headers)
         yield name
 
     return FunctionModel(stream_function=stream, model_name=name)
@@ -665,10 +713,10 @@ class WithoutUsage(FunctionModel):
 
 
 @pytest.mark.parametrize("budget", [None, 100])
-def test_a_model_without_usage_gives_a_warning_under_a_budget(
+def test_a_model_without_usage_is_estimated_with_a_warning_under_a_budget(
     client: Client, caplog: pytest.LogCaptureFixture, budget: Any
 ) -> None:
-    """Otherwise its owner would trust a cap that never applies."""
+    """Otherwise its owner would take the estimate for an exact count."""
     silent = WithoutUsage(lambda *_: ModelResponse([]))
     agent = Agent(silent, name="a", capabilities=[CoordqDurability(emit=False)])
     deployed[:] = [lambda _: output(agent)]
@@ -678,7 +726,7 @@ def test_a_model_without_usage_gives_a_warning_under_a_budget(
     assert caplog.text.count("reports no usage") == bool(budget)
 
 
-def test_a_price_without_usage_leaves_the_estimate_in_the_limit(client: Client) -> None:
+def test_a_price_without_usage_charges_an_estimate_to_the_limit(client: Client) -> None:
     """Counting no tokens would turn the limit off."""
     client.limits.set("model", quota="100000/365days")
     durability = CoordqDurability(emit=False, limits=["model"], cost=lambda _: 0.25)
@@ -689,7 +737,7 @@ def test_a_price_without_usage_leaves_the_estimate_in_the_limit(client: Client) 
     handle.result(60)
 
     assert client.tasks.budgets(handle.id)[0].spent == 0.25
-    assert 500 < client.limits.get("model").spent < 600
+    assert 0 < client.limits.get("model").spent < 100
 
 
 # -- output functions ----------------------------------------------------------------------------
@@ -738,6 +786,22 @@ def test_an_output_function_is_a_step(client: Client, output_type: Any, part: An
 
     assert (replayed(client, handler)[0], paid) == ([Ticket(3)], ["t"] * 3)
     assert ["be brief" in text for text in told] == [False, True]
+
+
+class Change(BaseModel):
+    title: str | None = None
+    owner: str | None = None
+
+
+def test_the_result_of_an_output_function_keeps_its_unset_fields(client: Client) -> None:
+    def rename(_text: str) -> Change:
+        return Change(title="t")
+
+    async def handler(_ctx: Context) -> Any:
+        change = (await new_agent().run("hello", output_type=TextOutput(rename))).output
+        return change.model_dump(exclude_unset=True)
+
+    assert replayed(client, handler)[0] == {"title": "t"}
 
 
 def test_the_output_function_of_a_stream_gets_the_final_output_once(client: Client) -> None:
@@ -906,11 +970,11 @@ class Account:
     def __init__(self) -> None:
         self.balance = 10
         self.payments: list[str] = []
-        self.client: Any = None
+        self.cached_client: Any = None
 
     def pay(self, payment: str) -> None:
-        self.client = self.client or Account()  # It cannot be stored.
-        self.client.balance += 1
+        self.cached_client = self.cached_client or Account()  # It cannot be stored.
+        self.cached_client.balance += 1
         self.balance -= 1
         self.payments.append(payment)
 
@@ -938,7 +1002,7 @@ SHARED_ACCOUNT = Account()
 
 
 def test_a_change_inside_an_ordinary_object_in_deps_is_restored(client: Client) -> None:
-    """Its lazily created client is lost, together with the later changes of that client."""
+    """Its cached client is lost, together with the later changes of that client."""
     agent = paying_agent(("pay", 1), ("pay", 2))
 
     async def handler(_: Context) -> Any:
@@ -947,6 +1011,23 @@ def test_a_change_inside_an_ordinary_object_in_deps_is_restored(client: Client) 
         return bank.account.balance, bank.account.payments
 
     assert replayed(client, handler)[0] == (8, ["payment 1", "payment 2"])
+
+
+def test_a_lost_change_inside_an_ordinary_object_in_deps_holds_a_replay(client: Client) -> None:
+    agent = new_agent(("open_account", 1))
+
+    @agent.tool
+    async def open_account(run: RunContext[Any], n: int) -> None:
+        run.deps.account.savings = [Account()] * n
+
+    async def handler(_: Context) -> None:
+        await output(agent, deps=Bank(Account()))
+        raise coordq.Retry
+
+    handle = start(client, handler)
+    wait_until(lambda: handle.describe().held)
+
+    assert "cannot restore context.account.savings" in handle.describe().error["message"]
 
 
 def test_a_module_level_object_in_deps_is_neither_stored_nor_reset(client: Client) -> None:
@@ -979,7 +1060,7 @@ def test_tasks_that_share_an_ordinary_object_do_not_store_each_others_data(clien
 
     for handle in (first, client.tasks.enqueue("run")):
         handle.result(60)
-        assert "payment" not in stored_steps(client, handle)
+        assert "payment 1" not in stored_steps(client, handle)
 
 
 def test_secrets_in_the_changes_of_deps_are_not_displayed(client: Client, shell: Shell) -> None:

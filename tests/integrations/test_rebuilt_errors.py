@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
+from coordq.work.replay.errors.stored_exceptions import dump_exception, load_exception
 
 pytestmark = pytest.mark.integration
 

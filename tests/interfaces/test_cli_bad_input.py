@@ -80,7 +80,7 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "a delay in words": (["enqueue", "e", "--delay", "soon"], 2, "usage", "not a duration"),
     "a delay of a century": (["enqueue", "e", "--delay", "36500d"], 2, "invalid-time", "ten years"),
     "a moment that is none": (["enqueue", "e", "--at", "tomorrow"], 2, "usage", "not a time"),
-    "delay and at": (["enqueue", "e", "--delay", "1", "--at", "9"], 2, "invalid-option", "twice"),
+    "delay and at": (["enqueue", "e", "--delay", "1", "--at", "0"], 2, "invalid-option", "twice"),
     "no attempts": (["enqueue", "e", "--max-attempts", "0"], 2, "invalid-option", "max_attempts"),
     "attempts in words": (["enqueue", "e", "--max-attempts", "many"], 2, "usage", "integer"),
     "an unknown priority": (["enqueue", "e", "--priority", "urgent"], 2, "usage", "critical"),

@@ -286,8 +286,7 @@ def test_invalid_lines_are_skipped(shell: Shell, client: Client) -> None:
         '{"name": "echo", "options": {"max_attempts": true}}',
         '{"name": "echo", "options": 3}',
         '{"name": 5}',
-        "\x00",
-        "\xff\xfe",
+        "{ \x00",
     ],
 )
 def test_errors_have_line_numbers(shell: Shell, stored: Stored, line: str) -> None:

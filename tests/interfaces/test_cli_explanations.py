@@ -263,7 +263,7 @@ def test_a_number_that_is_sent_as_text_is_pointed_out(
 
 def test_a_signal_says_whether_it_is_kept(shell: Shell) -> None:
     """Both resume no task."""
-    assert "it is dropped" in shell("signal", "paid").stderr
+    assert "kept for a day" in shell("signal", "paid").stdout
     assert shell.line("signal", "paid", "--ttl", "1h").endswith("kept for 1h")
 
 

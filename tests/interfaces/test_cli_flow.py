@@ -143,7 +143,7 @@ def test_approve_reject_and_signal(shell: Shell, client: Client) -> None:
     assert client.tasks.get(node_id(client, flow_id, "go")).result == 7
     assert shell("approve", one).exit_code == 5
     assert shell("approve", UNKNOWN_ID).exit_code == 3
-    assert shell.line("signal", "go") == "0 tasks resumed"
+    assert shell.line("signal", "go").startswith("0 tasks resumed; the signal is kept for a day")
 
 
 def test_approve_and_reject_by_node_key(shell: Shell, client: Client) -> None:

@@ -354,7 +354,7 @@ def test_confirmation_on_a_terminal(
     """Only yes continues."""
     client.tasks.enqueue("echo", {}, queue="mail")
     view = screen("queue", "purge", "mail")
-    view.wait_for("Cancel the 1 ready and scheduled")
+    view.wait_for("Cancel the 1 ready, scheduled and held")
     view.press(answer)
 
     assert view.wait() == code

@@ -48,7 +48,7 @@ def test_limits_are_listed_and_shown(shell: Shell) -> None:
 
     listed = shell("queue", "limit", "list").stdout
     assert "queue:slow\t2 at once\t0\t0\tnow" in listed
-    assert "openai\tanything\t0\t0\tpaused for 1h" in listed
+    assert "openai\tnothing until it is set\t0\t0\tpaused for 1h" in listed
     assert "allows\t2 at once" in shell("queue", "limit", "show", "queue:slow").stdout
     (openai, queue) = shell.json("queue", "limit", "list")
     assert (openai["limiter"], queue["limit"]["concurrency"]) == ("openai", 2)

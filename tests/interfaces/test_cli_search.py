@@ -12,8 +12,8 @@ import coordq
 from coordq import Client, Task
 from coordq.testing import run_burst
 from tests.fixtures.commands import Shell, end, failure
-from tests.work.handlers.deploys.refunds import held_refund
 from tests.work.manual_worker import HOUR_MS, claim_task, finish_task
+from tests.work.replay.deploys.refunds import held_refund
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration

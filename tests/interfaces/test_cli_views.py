@@ -20,8 +20,8 @@ from coordq.interfaces.cli.coordination.consensus import group as consensus
 from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
 from coordq.interfaces.cli.views.progress import task_bars
 from coordq.interfaces.cli.views.table import Cell, Column, fitting_columns
-from coordq.work.tasks.journal.model import StepRecord
-from coordq.work.tasks.journal.timeline import list_steps
+from coordq.work.journal.model import StepRecord
+from coordq.work.journal.timeline import list_steps
 from coordq.work.tasks.model import TaskState
 from tests.interfaces.view_helpers import BY_LEADER, STATUS, SUPERVISORS, texts, with_groups
 
@@ -46,7 +46,7 @@ from tests.interfaces.view_helpers import BY_LEADER, STATUS, SUPERVISORS, texts,
         ({"supervisors": SUPERVISORS}, "leader", "start `coordq supervisor`"),
         ({"consensus": "etcd://a", "supervisors": SUPERVISORS}, "leader", "see `coordq doctor`"),
         (with_groups(7), "fleet shop", "-"),
-        (with_groups([7, {"name": "a", "wanted": 2, "workers": 7}]), "fleet shop", "a 0 of 2"),
+        (with_groups([7, {"name": "a", "wanted": 2, "workers": 7}]), "fleet shop", "-"),
         (with_groups([{"wanted": 1, "workers": [{"pid": 9}]}]), "fleet shop", "? 1 of 1"),
     ],
 )

@@ -63,7 +63,7 @@ def test_a_command_confirms_just_what_it_has_done(shell: Shell) -> None:
     [
         (None, 0, "paused"),
         (2000, 0, "paused for 2s"),
-        (0, None, "when a task ends"),
+        (0, None, "when it is set"),
         (0, 2000, "in 2s"),
         (0, 0, "now"),
     ],
@@ -83,7 +83,8 @@ def test_a_limit_says_when_the_next_task_starts(
         tokens=None,
         next_start_ms=next_start_ms,
     )
-    assert [value for _, value in limits._fields(view)] == ["api", "anything", "0", "0", text]
+    allows = "nothing until it is set" if next_start_ms is None else "anything"
+    assert [value for _, value in limits._fields(view)] == ["api", allows, "0", "0", text]
 
 
 @pytest.mark.parametrize(

@@ -20,16 +20,16 @@ from coordq.interfaces.text_format import format_time
 from coordq.work.flows.status.critical_path import Forecast
 from coordq.work.flows.status.progress import ActiveTask, FlowProgress
 from coordq.work.flows.status.view import FlowView, NodeView
+from coordq.work.journal.model import StepRecord
+from coordq.work.journal.resume.model import ResumePreview
+from coordq.work.journal.timeline import list_steps
 from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
 from coordq.work.tasks.calls.budgets import Budget
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.history.model import AttemptFailure
-from coordq.work.tasks.journal.model import StepRecord
-from coordq.work.tasks.journal.timeline import list_steps
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.tasks.queues.worker_info import read_worker
-from coordq.work.tasks.resume.model import ResumePreview
 from tests.interfaces.view_helpers import changed, row
 from tests.work.tasks.plain_records import QUEUE, SUMMARY, TASK, task_with
 
@@ -214,7 +214,7 @@ def test_the_summary_names_rare_states_only_if_tasks_are_in_them() -> None:
         ({"progressed_ms": LATER_MS}, {"last progress": "0ms ago"}, ""),
         (
             {"state": "failed", "ended_ms": 3000, "progressed_ms": 1, "cause": "no"},
-            {"state": Cell("failed", "red"), "cause": "no", "duration": "2s", "kept for": "1m"},
+            {"state": Cell("failed", "red"), "cause": "no", "duration": "2s"},
             "",
         ),
         ({"about": {"labels": {"a": 1}}}, {"labels": "a=1"}, ""),

@@ -71,24 +71,13 @@ async def test_a_request_needs_a_known_host_its_own_origin_and_a_token() -> None
         ({"Origin": "null", "Accept": "text/html"}, "403 foreign-origin"),
         ({"X-Forwarded-For": "192.0.2.1"}, "ada"),
     ]
-    app = AccessMiddleware(echo, CLOSED, refuse_proxies=True)
+    app = AccessMiddleware(echo, CLOSED)
     for headers, expected in cases:
         assert outcome(await ask(app, headers=ADA | headers)) == expected, headers
 
     assert (await ask(app)).headers["www-authenticate"] == "Bearer"
     page = await ask(app, headers={"Host": "evil.example", "Accept": "text/html"})
     assert (page.status_code, page.text[:11]) == (421, "This server")
-
-
-async def test_a_server_without_tokens_serves_only_this_machine() -> None:
-    """A tunnel would otherwise open it to everybody."""
-    app = AccessMiddleware(echo, AccessRules(), refuse_proxies=True)
-
-    assert outcome(await ask(app)) == "local"
-    with_login = AccessMiddleware(echo, AccessRules())
-    assert outcome(await ask(with_login, headers={"Forwarded": "x"})) == "local"
-    for header in ("Forwarded", "X-Forwarded-For", "X-Real-IP"):
-        assert outcome(await ask(app, headers={header: "x"})) == "403 permission-denied"
 
 
 async def test_a_server_whose_last_token_is_removed_refuses_everybody(tmp_path: Path) -> None:

@@ -16,14 +16,9 @@ from coordq.base.masking import MASK, is_secret_name, mask_keywords, may_have_se
 from coordq.errors import InvalidArguments
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.handlers.signature import Signature
-from coordq.work.tasks.values.argument_errors import explain_problems
-from coordq.work.tasks.values.secret_arguments import (
-    HEADER,
-    copied_mask_error,
-    own_headers,
-    unmask,
-    with_header,
-)
+from coordq.work.tasks.end_notices import own_headers
+from coordq.work.values.argument_errors import explain_problems
+from coordq.work.values.secret_arguments import HEADER, copied_mask_error, unmask, with_header
 from tests.claims import end_of, error_of
 from tests.fixtures.commands import Shell
 

@@ -23,9 +23,11 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
         r"|\((threading\.)?Thread\):|\bstart_new_thread\b"
     )
     imports_no_coordq = {"engine/embedded/watchdog.py"}
-    only_watches = {"work/handlers/replay/inspection/loop_watch.py"}
+    only_watches = {"work/replay/inspection/loop_watch.py"}
+    awaits_at_once = {"base/subprocesses.py"}
 
-    assert files_with(starts) - imports_no_coordq - only_watches == {"base/background_tasks.py"}
+    others = files_with(starts) - imports_no_coordq - only_watches - awaits_at_once
+    assert others == {"base/background_tasks.py"}
 
 
 def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
@@ -58,8 +60,8 @@ def test_only_read_json_parses_stored_json() -> None:
         "work/worker/child/containment/isolated_main.py",
         "work/worker/child/containment/isolated_process.py",
         "work/process/logs.py",
-        "work/tasks/values/type_codec.py",
-        "work/tasks/values/payload.py",
+        "work/values/type_codec.py",
+        "work/values/payload.py",
     }
 
     assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"base/json_fields.py"}

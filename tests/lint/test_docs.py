@@ -83,9 +83,10 @@ def test_the_readme_is_short() -> None:
 def test_the_rules_of_a_handler_fit_on_one_page() -> None:
     """Each rule has a wrong and a right example."""
     page = (ROOT / "docs/agents/rules.md").read_text()
+    _introduction, *rules, _what_no_worker_can_know = page.split("\n## ")
 
     assert len(page.split()) <= 800
-    assert all("# wrong" in rule and "# right" in rule for rule in page.split("\n## ")[1:])
+    assert all("# wrong" in rule and "# right" in rule for rule in rules)
 
 
 def test_the_index_for_language_models_leads_to_pages() -> None:

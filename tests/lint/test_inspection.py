@@ -24,13 +24,16 @@ INSPECTION = re.compile(
 FORBIDDEN = re.compile(r"settrace(_all_threads)?|setprofile|addaudithook|co_code|get_instructions")
 
 ALLOWED = {
-    "work/handlers/replay/inspection/asyncio_tasks.py": "what a handler's tasks are waiting for",
-    "work/handlers/replay/inspection/threads.py": "the same for the threads of a sync handler",
-    "work/handlers/replay/inspection/held_resources.py": "the `with` blocks around a wait",
+    "work/replay/inspection/asyncio_tasks.py": "what a handler's tasks are waiting for",
+    "work/replay/inspection/threads.py": "the same for the threads of a sync handler",
+    "work/replay/inspection/held_resources.py": "the `with` blocks around a wait",
     "work/handlers/agent.py": "the local names that the type hints of a nested handler use",
     "work/worker/preload/inherited.py": "the connections and event loops that a fork has inherited",
+    "base/subprocesses.py": "whether `subprocess.run` is starting a process, and will end it",
+    "integrations/agent_core/lifetimes.py": "the objects that outlive a task",
+    "integrations/agent_core/provider_errors.py": "the request whose key an error may repeat",
     "__init__.py": "the caller of `dir(coordq)`",
-    "testing/rehearsal/call_stack.py": "the line of the application that a rehearsal reports",
+    "work/replay/effects/call_stack.py": "the line of the application that has an effect",
     "testing/rehearsal/references.py": "the variables that a line of the application uses",
     "testing/rehearsal/state.py": "the line that `sys.monitoring` reports",
 }
@@ -60,7 +63,7 @@ def test_frames_and_private_parts_of_asyncio_are_read_in_few_modules() -> None:
 def test_no_module_reads_bytecode_or_installs_a_hook() -> None:
     """An audit hook or a trace function slows down all of the user's code."""
     calls_greenlet_settrace = {"engine/sync_loop_runner.py"}  # which sees only switches
-    notes_written_files = {"work/handlers/replay/files/written_files.py"}  # only once a step runs
+    notes_written_files = {"work/replay/files/written_files.py"}  # only once a step runs
     runs_only_in_a_rehearsal = {"testing/rehearsal/watcher.py", "testing/rehearsal/state.py"}
     expected = calls_greenlet_settrace | notes_written_files | runs_only_in_a_rehearsal
     assert modules_using(FORBIDDEN) == expected

@@ -61,7 +61,7 @@ def test_the_lowest_folders_import_nothing_from_above(
 def test_tasks_import_nothing_of_the_fleet() -> None:
     """The contracts would allow that for a type."""
     for module, others in imports_with_types().items():
-        if module.startswith("coordq.work.tasks"):
+        if module.startswith(("coordq.work.tasks", "coordq.work.journal", "coordq.work.values")):
             assert not any(other.startswith("coordq.fleet") for other in others), module
 
 

@@ -15,9 +15,13 @@ import click
 import pytest
 import yaml
 
+from coordq import connect
 from coordq.base.durations import parse_duration
+from coordq.errors import RedisAccessDenied
 from coordq.interfaces.cli.root import cli
 from coordq.work.process.shutdown import STOP_S
+from tests.integrations.django.support import Command
+from tests.servers import any_binary, free_port
 
 pytestmark = pytest.mark.integration
 
@@ -123,6 +127,34 @@ def test_every_compose_service_rotates_its_log_and_ours_share_the_blobs() -> Non
         assert service["logging"]["options"]["max-size"], name
         if "build" in service:
             assert f"blobs:{service['environment']['COORDQ_BLOB_URL']}" in service["volumes"], name
+
+
+def test_the_redis_of_compose_generates_a_password_that_the_services_read(tmp_path: Path) -> None:
+    """Its scripts run here with a folder in place of the volume, and on loopback."""
+    text = (DEPLOY.parents[1] / "docker-compose.yml").read_text()
+    text = text.replace("/secrets/", f"{tmp_path}/").replace("$$", "$")
+    services = yaml.safe_load(text.replace("docker-entrypoint.sh redis-server", str(any_binary())))
+    services = services["services"]
+    port = free_port()
+    here = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(tmp_path))
+    words = (*services["redis"]["entrypoint"], *services["redis"]["command"], *here)
+    (url,) = {one["environment"]["COORDQ_URL"] for one in services.values() if "build" in one}
+    url = url.replace("redis:6379", f"127.0.0.1:{port}")
+
+    passwords: list[str] = []
+    for chosen in ("", "", "chosen1"):
+        command = ("/usr/bin/env", f"REDIS_PASSWORD={chosen}", *words)
+        with Command(tmp_path, *command, ready_text="Ready to accept"), connect(url) as client:
+            client.tasks.enqueue("job")
+            assert len(client.tasks.list()) == len(passwords) + 1
+            with pytest.raises(RedisAccessDenied):
+                connect(url.partition("?")[0])
+        passwords.append((tmp_path / "redis-password").read_text())
+
+    assert re.fullmatch("[0-9a-f]{48}", passwords[0])
+    assert passwords[1:] == [passwords[0], "chosen1"]
+    for name, service in services.items():
+        assert "build" not in service or "secrets:/secrets:ro" in service["volumes"], name
 
 
 # -- Kubernetes ----------------------------------------------------------------------------------

@@ -14,9 +14,10 @@ from coordq.base import features
 
 pytestmark = pytest.mark.integration
 
-MODULES_MAX: Final = 107
+MODULES_MAX: Final = 114
 """Modules and packages of coordq for `connect()` and one enqueue."""
 UNUSED_BY_WORKERS: Final = (
+    "cachetools",
     "coordq.fleet.bus",
     "coordq.fleet.supervisor",
     "coordq.integrations",
@@ -25,6 +26,7 @@ UNUSED_BY_WORKERS: Final = (
     "coordq.work.flows.calls",
     "coordq.work.schedules",
     "cronsim",
+    "humanize",
     "multiprocessing",
     "numpy",
     "pydantic",
@@ -32,7 +34,12 @@ UNUSED_BY_WORKERS: Final = (
     "tenacity",
     "yaml",
 )
-UNUSED_BY_PARENT: Final = ("coordq.coordination", "coordq.work.handlers", "pydantic_core")
+UNUSED_BY_PARENT: Final = (
+    "coordq.coordination",
+    "coordq.work.handlers",
+    "coordq.work.replay",
+    "pydantic_core",
+)
 UNUSED_BY_CHILD: Final = ("click", "coordq.fleet", "coordq.interfaces")
 
 ENQUEUE: Final = """

@@ -31,7 +31,7 @@ def run_without_extras(program: str, *arguments: str) -> None:
 def test_everything_can_be_listed_and_only_use_names_the_extra(url: str) -> None:
     """Debuggers, documentation tools and mocks read every name."""
     program = """
-import inspect, pkgutil, pydoc
+import inspect, os, pkgutil, pydoc
 from coordq import *
 pydoc.render_doc(coordq)
 list(pkgutil.walk_packages(coordq.__path__, "coordq."))
@@ -42,6 +42,9 @@ for name, api in inspect.getmembers(client):
 with pytest.raises(coordq.errors.MissingExtra, match=r"coordq.metrics"):
     MetricsCollector()
 with pytest.raises(coordq.errors.MissingExtra, match=r"coordq.routing"):
+    client.routing.route("a refund")
+del os.environ["COORDQ_ROUTING_EMBEDDER"]
+with pytest.raises(coordq.errors.InvalidSetting, match=r"Install coordq.semantic.*lexical"):
     client.routing.route("a refund")
 """
     run_without_extras(program, url)

@@ -27,11 +27,12 @@ def block_with(language: str, text: str) -> str:
 
 @pytest.fixture
 def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
-    """A folder with the README's first example, and an environment without any settings."""
+    """A folder with the README's first example, and the environment of a pod, without settings."""
     (tmp_path / "greet.py").write_text(blocks("python")[0])
     environment = {key: value for key, value in os.environ.items() if key[:7] != "COORDQ_"}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     environment["XDG_DATA_HOME"] = environment["HOME"] = str(tmp_path / "home")
+    environment["KUBERNETES_SERVICE_HOST"] = "10.0.0.1"
     return tmp_path, environment
 
 

@@ -25,8 +25,8 @@ def main(names: list[str]) -> None:
     running: dict[str, str] = {}
     while running or not stopping.is_set():
         for name in names:
-            if name in running and tasks.approvals(running[name]):
-                tasks.approve(running[name])
+            if name in running and (requests := tasks.approvals(running[name])):
+                tasks.approve(running[name], request=requests[0].id)
             elif name in running and tasks.get(running[name]).state.ended:
                 del running[name]
             elif name not in running and not stopping.is_set():

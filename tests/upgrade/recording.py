@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import re
 import shutil
 import sys
@@ -47,10 +46,10 @@ _NEAR_S: Final = 60 * 86_400
 
 
 def pinned_commit() -> str:
-    """Returns the commit that has made the newest recording, or that of $UPGRADE_FROM."""
+    """Returns the commit that has made the newest recording."""
     is_shallow = git("rev-parse", "--is-shallow-repository").strip() == b"true"
     assert not is_shallow, "the history is incomplete: run git fetch --unshallow"
-    version = os.environ.get("UPGRADE_FROM") or RECORDINGS[-1].stem
+    version = RECORDINGS[-1].stem
     commit = git("log", "-1", "--format=%H", "--", str(FOLDER / f"{version}.zip"))
     assert commit, f"no recording of version {version} has been committed"
     return commit.decode().strip()

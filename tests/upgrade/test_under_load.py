@@ -19,7 +19,7 @@ import coordq
 from benchmarks.provider import Json, LocalProvider, PaidCall, Turn
 from coordq import Client
 from tests.servers import Server
-from tests.upgrade.versions import PRESENT, Deployment, WorkWentWrong, changed_copy, version_of
+from tests.upgrade.versions import PRESENT, Deployment, WorkWentWrong, changed_copy
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -78,7 +78,6 @@ class Worker:
     """For each order, the first call that the provider has kept this worker waiting for."""
     is_answered: threading.Event = field(default_factory=threading.Event)
     """Set in the middle of the drain timeout, which ends the calls in `stalled`."""
-    has_exited: threading.Event = field(default_factory=threading.Event)
 
 
 class Fleet:
@@ -92,8 +91,8 @@ class Fleet:
         self.provider = provider
         self.versions = versions
         self.workers: dict[str, Worker] = {}
-        self.cut_off: list[PaidCall] = []
-        """The calls that lasted until their worker had exited."""
+        self.late_calls: list[PaidCall] = []
+        """The calls that a stopping worker has begun, although it should hand the run over."""
         self._supervisor: subprocess.Popen[bytes] | None = None
         self._application: subprocess.Popen[bytes] | None = None
         self._stalls: dict[tuple[str, str], str] = {}
@@ -108,9 +107,8 @@ class Fleet:
             return
         if worker.stalled.setdefault(order, call) is call:
             worker.is_answered.wait()
-        elif call not in self.cut_off:
-            self.cut_off.append(call)
-            worker.has_exited.wait()
+        else:
+            self.late_calls.append(call)
 
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
         """Gives up as soon as a task is held or has failed."""
@@ -180,12 +178,7 @@ class Fleet:
             # This is how long the calls take. A worker begins to hand over after a third.
             time.sleep(DRAIN_S / 2)
             worker.is_answered.set()
-            exit_code = self.wait_for_exit(worker.process)
-            worker.has_exited.set()
-            # A child whose threads are stuck in calls needs 7 of the 8 seconds that it has to stop.
-            # On a busy machine, the parent therefore kills the child and exits with 1.
-            is_stuck = any(self.workers[call.api_key] is worker for call in self.cut_off)
-            assert exit_code in ({0, 1} if is_stuck else {0})
+            assert self.wait_for_exit(worker.process) == 0
 
         approvals = self.client.tasks.approvals
         self.wait_until(lambda: all(map(approvals, runs.values())), "the runs to ask for approval")
@@ -205,11 +198,10 @@ class Fleet:
 
     @property
     def calls(self) -> dict[str, list[PaidCall]]:
-        """The calls of each order, apart from those that were cut off."""
+        """The calls of each order."""
         by_order = defaultdict(list)
         for call in self.provider.calls:
-            if call not in self.cut_off:
-                by_order[order_of(call.request)].append(call)
+            by_order[order_of(call.request)].append(call)
         return by_order
 
     def check_run(self, task_id: str, calls: list[PaidCall]) -> None:
@@ -260,7 +252,6 @@ def busy_fleet(server: Server, home: Path, old: Path, new: Path) -> Iterator[Fle
         finally:  # After a failure, the provider's threads would otherwise wait forever.
             for worker in fleet.workers.values():
                 worker.is_answered.set()
-                worker.has_exited.set()
 
 
 def test_busy_agents_go_through_an_upgrade_and_a_rollback(
@@ -287,13 +278,9 @@ def test_busy_agents_go_through_an_upgrade_and_a_rollback(
             fleet.check_run(task_id, calls[arguments["order"]])
         assert len(calls) == len(enqueued) + 2 * len(INTEGRATIONS) * len(STATES)
 
-        # Only 0.4.0 starts steps until its drain timeout.
-        # A limit keeps the estimated tokens of a call that was cut off.
-        cut_off_by = {fleet.workers[call.api_key].release for call in fleet.cut_off}
-        assert cut_off_by == ({"old"} if version_of(pinned) == "0.4.0" else set())
+        assert not fleet.late_calls
         limit = fleet.client.limits.get("model")
-        answered = sum(map(tokens_of, calls.values()))
-        assert answered <= limit.spent <= answered + 2000 * len(fleet.cut_off)
+        assert limit.spent == sum(map(tokens_of, calls.values()))
         assert (limit.running, limit.waiting) == (0, 0)
         for version in (pinned, PRESENT):
             fleet.deployment.run(version, "-m", "coordq", "queue", "audit")

@@ -17,17 +17,6 @@ PLANTED_CHANGES = {
     "other-step-id": (r'own_id = f"{key}#', r'own_id = f"{key}#0'),
 }
 """Each changes the writer and the reader alike, so no test of a single version can notice it."""
-TASK_WITH_A_FILE = """
-import pathlib, coordq
-agent = coordq.Agent("converter")
-
-@agent.task
-def convert(ctx):
-    ctx.step("download", pathlib.Path("page.html").write_text, "text")
-    ctx.wait_approval("convert")
-    ctx.step("convert", pathlib.Path("page.html").unlink)
-    ctx.wait_approval("publish")
-"""
 
 
 @pytest.fixture(params=PLANTED_CHANGES)
@@ -92,23 +81,6 @@ def test_the_last_release_and_this_code_share_a_redis(
         for name in fleets:
             deployment.start_fleet(versions[name])
         deployment.finish(versions[client])
-
-
-@pytest.mark.long
-def test_a_file_that_the_last_release_has_removed_holds_no_task(
-    server: Server, pinned: Path, tmp_path: Path
-) -> None:
-    """0.4.0 does not record that it has removed a file, which the next worker then missed."""
-    with Deployment(server, tmp_path / "home") as deployment, coordq.connect(server.url) as client:
-        (deployment.home / "scratch.py").write_text(TASK_WITH_A_FILE)
-        task_id = client.tasks.enqueue("convert").id
-        for version in (PRESENT, pinned, PRESENT):
-            if client.tasks.approvals(task_id):
-                client.tasks.approve(task_id)
-            deployment.run(version, "-m", "coordq", "worker", "scratch.py", "--burst")
-
-        task = client.tasks.get(task_id)
-        assert (task.state, task.error) == ("succeeded", None)
 
 
 @pytest.mark.long

@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import tarfile
-import tomllib
 from pathlib import Path
 from typing import Final, Self
 
@@ -36,10 +35,6 @@ def check_out(commit: str, folder: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
     return folder
-
-
-def version_of(folder: Path) -> str:
-    return str(tomllib.loads((folder / MARKER).read_text())["project"]["version"])
 
 
 def changed_copy(folder: Path, pattern: str, replacement: str) -> Path:

@@ -28,9 +28,10 @@ from coordq.work.tasks.events.model import Event, read_entry
 from coordq.work.tasks.model import Task
 from coordq.work.tasks.options.model import DEFAULTS, make_template
 from coordq.work.tasks.queues import calls as queue
+from coordq.work.tasks.queues._sync.api import QueuesAPI
 from coordq.work.tasks.queues._sync.stats import read_stats
 from coordq.work.tasks.queues.calls import Queue
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 from tests.work.shard_audit import audit
 
 WORKER = "w1"
@@ -214,15 +215,16 @@ class ShardClient:
 
     def purge(self, name: str = "default", limit: int = 500) -> tuple[int, bool]:
         """Cancel a page of the waiting tasks. Returns how many, and whether another follows."""
-        cursor, (cancelled,) = next(self.pages(queue.purge_queue(self.shard, name, limit=limit)))
-        return cancelled, bool(cursor)
+        queues = QueuesAPI(self.engine)
+        ids = queues.backlog_ids(name)
+        return queues.purge(name, ids[:limit]), len(ids) > limit
 
     def pages(self, call: Call[Any]) -> Iterator[list[Any]]:
         """Runs a paged call one page at a time, and yields each reply as Redis has sent it."""
         cursor: bytes | None = None
         while cursor != b"":
             args = (*call.args[:-1], cursor or b"")
-            reply: list[Any] = self.run(Call(call.script, call.shard, args, lambda raw: raw))
+            reply: list[Any] = self.run(Call(call.script, call.shard, args, list, raw=True))
             yield reply
             cursor = reply[0]
 

@@ -17,7 +17,7 @@ from coordq import Context, Flow
 from coordq.errors import ApprovalRejected, InvalidInput, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.flows.file.parser import parse_file
-from coordq.work.tasks.blobs.model import INLINE_MAX
+from coordq.work.values.blob_reference import INLINE_MAX
 from tests.fixtures.commands import Shell
 from tests.forms import by_form
 from tests.waiting import wait_until
@@ -352,8 +352,8 @@ def test_an_error_code_in_a_users_text_does_not_undo_a_rejection(served: coordq.
     """A retry asks again only if the task has failed because of the rejection."""
     handle = served.tasks.enqueue("asking_twice", {"text": "approval-rejected"})
     for decide in (served.tasks.reject, served.tasks.approve):
-        wait_until(lambda: served.tasks.approvals(handle.id), what="the request")
-        decide(handle.id)
+        (request,) = wait_until(lambda: served.tasks.approvals(handle.id), what="the request")
+        decide(handle.id, request=request.id)
     wait_until(lambda: handle.describe().state == "failed", what="the failure")
 
     served.tasks.retry(handle.id)

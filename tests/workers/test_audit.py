@@ -4,9 +4,6 @@ import ast
 import json
 import os
 import textwrap
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -194,23 +191,6 @@ def test_large_files_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
     with pytest.raises(Reject, match="more than the 10 allowed"):
         audit.audit_file(str(file))
-
-
-def test_one_file_is_parsed_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Python 3.11, parsing in two threads can fail."""
-    parse, both_inside = ast.parse, threading.Barrier(2)
-
-    def watched_parse(*args: Any, **options: Any) -> Any:
-        with suppress(threading.BrokenBarrierError):
-            both_inside.wait(0.2)
-            pytest.fail("two threads parse at once")
-        return parse(*args, **options)
-
-    monkeypatch.setattr(audit.ast, "parse", watched_parse)
-    with ThreadPoolExecutor(2) as threads:
-        metrics = threads.map(lambda name: audit.measure(name, "x = 1\n"), ["a", "b"])
-
-    assert [one.path for one in metrics] == ["a", "b"]
 
 
 def metrics_of(number: int) -> Any:

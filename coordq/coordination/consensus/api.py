@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
-from coordq.base import clock
+from coordq.base import clock, settings
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
@@ -39,7 +39,6 @@ from coordq.errors import ClientClosed, Conflict, InvalidOption
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
 
-R = TypeVar("R")
 CHECK_EVERY_S: Final = 0.05
 """How often `wait_until_lost` checks whether the leader's term has ended early.
 
@@ -61,12 +60,14 @@ class AsyncConsensusGroup:
         self._runner = runner
         self._address = address
 
-    async def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
+    async def _on_registry[R](
+        self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]
+    ) -> R:
         return await self._runner.run(
             lambda stores: work(ReplicatedRegistry(stores.scope(self._address)))
         )
 
-    async def _on_store(
+    async def _on_store[R](
         self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]
     ) -> R:
         return await self._runner.run(lambda stores: work(stores.scope(self._address).store))
@@ -339,10 +340,12 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
     This object owns the connections to the consensus store, which open on first use.
     """
 
-    def __init__(self, url: str | None, redis: RedisURL, timeout_s: float = 10.0) -> None:
+    def __init__(
+        self, url: str | None, redis: RedisURL, timeout_s: float = 10.0, *, uses_redis: bool = False
+    ) -> None:
         namespace = redis.namespace
         address = ScopeAddress(url or OWN_REDIS, f"{namespace}/user/", timeout_s)
-        super().__init__(AsyncConsensusRunner(redis), address)
+        super().__init__(AsyncConsensusRunner(redis, url if uses_redis else None), address)
         internal = ScopeAddress(url, f"{namespace}/internal/", timeout_s)
         self._internal = AsyncConsensusGroup(self._runner, internal)
         """The consensus group for coordq's internal data.
@@ -354,7 +357,7 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
     def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
-        return cls(client.consensus_url, client.engine.address)
+        return cls(client.consensus_url, client.engine.address, uses_redis=True)
 
     async def close(self) -> None:
         """Resigns from all elections and disconnects. Later calls raise ClientClosed."""
@@ -384,9 +387,9 @@ def connect_consensus_async(
         InvalidOption: The timeout is not a positive duration (`invalid-time`).
     """
     redis = parse(namespace=namespace)
-    return AsyncConsensusAPI(
-        configured_consensus_url(url), redis, arguments.request_seconds(timeout)
-    )
+    timeout_s = arguments.request_seconds(timeout)
+    uses_redis = settings.get("URL") is not None
+    return AsyncConsensusAPI(configured_consensus_url(url), redis, timeout_s, uses_redis=uses_redis)
 
 
 class AsyncLeaderTerm:

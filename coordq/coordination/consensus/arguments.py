@@ -27,7 +27,7 @@ _KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
 def check_key(key: object) -> None:
     """Raises InvalidInput (invalid-name) unless `key` is valid for `client.consensus.set`."""
     if not isinstance(key, str) or _KEY.match(key) is None:
-        raise invalid_name("key", key, "use 1 to 200 of letters, digits and '_./:@=-'")
+        raise invalid_name("key", key, "use 1 to 200 ASCII letters, digits and '_./:@=-'")
 
 
 def check_number(option: str, value: object) -> None:

@@ -20,8 +20,9 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Awaitable, Iterable
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 from coordq.base import clock, metrics
 from coordq.coordination.consensus.model import (
@@ -33,7 +34,6 @@ from coordq.coordination.consensus.model import (
 )
 from coordq.errors import Conflict, CoordqError
 
-T = TypeVar("T")
 PAGE: Final = 16
 """How many registers one call reads or writes at a time."""
 WAIT_MAX_S: Final = 10.0
@@ -44,24 +44,25 @@ store that has lost data.
 """
 
 
+@dataclass(frozen=True, slots=True)
 class RegisterScope:
     """A view of the consensus store that adds a prefix to all keys.
 
-    `timeout_s` limits each request.
+    `timeout_s` limits each request, and `before_write` is awaited before each write.
     """
 
-    def __init__(self, store: ConsensusStoreProtocol, prefix: str, timeout_s: float = 10.0) -> None:
-        self.store = store
-        self.prefix = prefix
-        self.timeout_s = timeout_s
+    store: ConsensusStoreProtocol
+    prefix: str
+    timeout_s: float = 10.0
+    before_write: Callable[[], Awaitable[None]] | None = None
 
     def below(self, prefix: str) -> RegisterScope:
         """Returns a view of the store whose key prefix is extended by `prefix`."""
-        return RegisterScope(self.store, self.prefix + prefix, self.timeout_s)
+        return replace(self, prefix=self.prefix + prefix)
 
     def within(self, timeout_s: float) -> RegisterScope:
         """Returns this scope with a timeout of at most `timeout_s`."""
-        return RegisterScope(self.store, self.prefix, min(timeout_s, self.timeout_s))
+        return replace(self, timeout_s=min(timeout_s, self.timeout_s))
 
     async def read(self, key: str, *, stale: bool = False) -> Register:
         """Returns a register. Raises NoMajority."""
@@ -74,6 +75,8 @@ class RegisterScope:
 
         `fields` are passed to `RegisterWrite`. Raises NoMajority or OutcomeUnknown.
         """
+        if self.before_write:
+            await self.before_write()
         write = RegisterWrite(value, if_version, os.urandom(WRITE_ID_BYTES), **fields)
         began = clock.monotonic()
         try:
@@ -127,7 +130,7 @@ class ConflictRetries:
         return random.uniform(0, 0.002 * min(self.count - 1, 25))
 
 
-async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Runs calls concurrently and waits for all of them before raising the first error."""
     results = []
     for result in await asyncio.gather(*calls, return_exceptions=True):

@@ -11,6 +11,7 @@ With `appendfsync everysec`, a crash can undo the writes of the last two seconds
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
@@ -25,9 +26,10 @@ from coordq.coordination.consensus.model import (
     check_value_size,
     outcome_unknown,
 )
+from coordq.coordination.consensus.store_url import parse_store_url
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, as_text
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import CoordqError, InvalidSetting, NoMajority, RedisFull, UnsafeServer
 
@@ -35,13 +37,25 @@ PAGE_KEYS: Final = 1000
 POLL_MIN_S: Final = 0.002
 POLL_MAX_S: Final = 0.1
 _NEVER_ALONE: Final = {"sentinel": "a Sentinel monitors it", "cluster": "it is part of a Cluster"}
+_log = logging.getLogger("coordq")
+
+
+async def announce_store(address: RedisURL, url: str) -> None:
+    """Records that the etcd at `url` is the store, so that `RedisStore` rejects further calls."""
+    engine = AsyncEngine(address, redis_timeout_s=None, name="coordq:consensus")
+    try:
+        await engine.run(Call("consensus/announce_store", 0, (parse_store_url(url).shown,), int))
+    except CoordqError as error:
+        _log.warning("Redis has not recorded that etcd is the consensus store: %s", error)
+    finally:
+        await engine.close()
 
 
 class RedisStore:
     """Implements `ConsensusStoreProtocol` on a single Redis server.
 
     Besides the protocol's errors, calls can raise UnsafeServer or RedisFull. They raise
-    WrongConsensusStore if the fleet uses etcd.
+    WrongConsensusStore if the fleet or another program uses etcd.
     """
 
     def __init__(self, address: RedisURL) -> None:
@@ -81,13 +95,13 @@ class RedisStore:
         def read(reply: Any) -> Register:
             refusal, data = reply
             if refusal:
-                raise self._unsafe(refusal.decode())
+                raise self._unsafe(as_text(refusal))
             return Register.decode(data, key=key)
 
         verify = not stale and self._address.kind != "fake"
         if verify and self._address.kind in _NEVER_ALONE:
             raise self._unsafe(_NEVER_ALONE[self._address.kind])
-        return await self._engine.run(Call(script, 0, (int(verify), key, *args), read))
+        return await self._engine.run(Call(script, 0, (int(verify), key, *args), read, raw=True))
 
     def _unsafe(self, reason: str) -> UnsafeServer:
         return UnsafeServer(
@@ -145,7 +159,7 @@ class RedisStore:
                 *("LIMIT", 0, PAGE_KEYS),
             ):
                 names += page
-        return [key.decode(errors="replace") for key in names]
+        return list(map(as_text, names))
 
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
         shown = self._address.shown

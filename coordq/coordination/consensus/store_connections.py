@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.coordination.consensus.election import Election, LeaderLease, LeaderObserver
@@ -14,13 +14,13 @@ from coordq.coordination.consensus.log.writer import LogWriter
 from coordq.coordination.consensus.model import ConsensusStoreProtocol
 from coordq.coordination.consensus.open_store import open_store
 from coordq.coordination.consensus.prefixed_store import RegisterScope, gather_all
-from coordq.coordination.consensus.redis_store import RedisStore
+from coordq.coordination.consensus.redis_store import RedisStore, announce_store
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed, InvalidSetting
 
-T = TypeVar("T")
 OWN_REDIS: Final = "redis"
 """Used instead of a URL when the store is the namespace's Redis."""
+ANNOUNCE_WAIT_S: Final = 0.5
 REMEMBERED_NAMES: Final = 4096
 """How many log writers and election observers are cached.
 
@@ -45,10 +45,16 @@ class StoreConnections:
     """Connects to consensus stores on demand.
 
     Closing it interrupts all calls and resigns from all elections.
+
+    Args:
+        announced_url: The etcd that replaces Redis as the store. The first write to it records
+            that in Redis, so that a program without this address cannot elect a second leader.
     """
 
-    def __init__(self, redis: RedisURL) -> None:
+    def __init__(self, redis: RedisURL, announced_url: str | None = None) -> None:
         self._redis = redis
+        self._announced_url = announced_url
+        self._announcing: asyncio.Task[None] | None = None
         self._stores: dict[str, ConsensusStoreProtocol] = {}
         self._elections: dict[object, Election] = {}
         self._calls: set[asyncio.Future[object]] = set()
@@ -70,9 +76,17 @@ class StoreConnections:
             )
         if address.url not in self._stores:
             is_redis = address.url == OWN_REDIS
-            store = RedisStore(self._redis) if is_redis else open_store(address.url)
-            self._stores[address.url] = store
-        return RegisterScope(self._stores[address.url], address.prefix, address.timeout_s)
+            opened = RedisStore(self._redis) if is_redis else open_store(address.url)
+            self._stores[address.url] = opened
+        store = self._stores[address.url]
+        before_write = self._announce_once if address.url == self._announced_url else None
+        return RegisterScope(store, address.prefix, address.timeout_s, before_write)
+
+    async def _announce_once(self) -> None:
+        if self._announced_url and self._announcing is None:
+            self._announcing = self._tasks.start(announce_store(self._redis, self._announced_url))
+            # etcd must stay usable while Redis is away, so the task may outlast this wait.
+            await asyncio.wait([self._announcing], timeout=ANNOUNCE_WAIT_S)
 
     def _new_log(self, address: ScopeAddress, name: str) -> LogWriter:
         return LogWriter(LogRows(self.scope(address), name), self._tasks)
@@ -80,7 +94,7 @@ class StoreConnections:
     def _new_observer(self, _address: ScopeAddress, name: str) -> LeaderObserver:
         return LeaderObserver(name)
 
-    async def run(self, work: Callable[[StoreConnections], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[StoreConnections], Awaitable[T]]) -> T:
         """Runs one API call. Raises ClientClosed if the client closes before the call finishes."""
         if self._is_closed:
             raise ClientClosed("The client is closed. Connect again.")

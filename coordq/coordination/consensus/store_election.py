@@ -17,7 +17,7 @@ import logging
 import math
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
@@ -43,7 +43,6 @@ from coordq.fleet.supervisor.leader_election import (
 )
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 
-T = TypeVar("T")
 PERIOD_MAX_S: Final = 1.0
 """The longest interval at which the leader records its leadership on each Redis shard.
 
@@ -133,7 +132,7 @@ class StoreElection(LeaderElection):
                     _log.warning("%s", usage)
             await asyncio.sleep(PERIOD_MAX_S)
 
-    async def _ask(self, call: Call[T]) -> T | None:
+    async def _ask[T](self, call: Call[T]) -> T | None:
         """Runs a Redis call and returns its reply, or None if the call fails or times out.
 
         Raises SchemaMismatch, StaleEpoch or WrongConsensusStore.
@@ -141,11 +140,12 @@ class StoreElection(LeaderElection):
         try:
             async with asyncio.timeout(max(1.0, self._lease_s * CALL_TIMEOUT_LEASES)):
                 reply = await self._engine.run(call)
-        except (SchemaMismatch, StaleEpoch, WrongConsensusStore):
+        except SchemaMismatch, StaleEpoch, WrongConsensusStore:
             raise
         except (CoordqError, TimeoutError) as error:
             if call.shard == 0:
                 self._outage.failed(error)
+            self._engine.last_outage.note_renewal_error(error)
             return None
         if call.shard == 0:
             self._answered_at = clock.monotonic()

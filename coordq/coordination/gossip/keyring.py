@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq.base import settings
+from coordq.base.file_reader import read_text
 from coordq.errors import InvalidSetting
 
 KEY_BYTES: Final = 32
@@ -73,11 +74,10 @@ def read_keyring(file: Path | None) -> Keyring:
     Raises InvalidSetting.
     """
     try:
-        text = file.read_text(errors="replace") if file else settings.get("GOSSIP_KEY")
-    except OSError as error:
-        raise InvalidSetting(  # Omit the path, in case a secret key was set there by mistake.
-            f"The file in COORDQ_GOSSIP_KEY_FILE cannot be read: {error.strerror}. Correct it."
-        ) from None
+        text = read_text(file) if file else settings.get("GOSSIP_KEY")
+    except ValueError as error:
+        # Omit the path, in case a secret key was set there by mistake.
+        raise InvalidSetting(f"The file in COORDQ_GOSSIP_KEY_FILE: {error}.") from None
     if text is None:
         raise InvalidSetting(
             "Gossip needs a key: make one with `coordq fleet gossip key`, and give it to all "

@@ -22,8 +22,8 @@ async def find_seeds(engine: AsyncEngine, *, limit: int = 1000) -> dict[str, str
     root = keys.root(engine.namespace, 0)
     addresses = {}
     for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):
-        listed = await engine.execute(0, "ZREVRANGE", index(root), 0, limit - 1)
-        for names in chunks([name.decode(errors="replace") for name in listed], 100):
+        listed = await engine.execute_text(0, "ZREVRANGE", index(root), 0, limit - 1)
+        for names in chunks(listed, 100):
             infos = await engine.execute(0, "MGET", *(key_of(root, name) for name in names))
             for name, info in zip(names, infos, strict=True):
                 # Skip processes whose gossip address is missing or invalid.

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from coordq.base import features
 from coordq.base.durations import Duration, as_seconds
@@ -33,6 +33,8 @@ from coordq.coordination.memory.model import (
     MemoryEntry,
     MemoryPage,
     MemoryStats,
+    comparable_text,
+    former_id,
     new_entry,
 )
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
@@ -78,12 +80,12 @@ from coordq.engine.async_concurrency import per_loop, run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.errors import (
+    Conflict,
     CoordqError,
     NotFound,
     ReadOnly,
     RedisFull,
     Refused,
-    is_error,
     suppress_errors,
 )
 from coordq.fleet.agents import track_record_cache
@@ -107,7 +109,6 @@ RECORDS_PAGE: Final = 200
 _log = logging.getLogger("coordq")
 
 
-T = TypeVar("T")
 EXPORT_PAGE: Final = 500
 
 
@@ -187,7 +188,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
 
         Adding a duplicate increments the existing entry's `count`, merges the tags, and keeps the
         higher importance and the later expiry. Entries are duplicates if they have the same type,
-        scope and data, and their content differs at most in case and whitespace.
+        scope and data, and their content differs at most in the whitespace between words.
 
         Args:
             type: One of working, episodic, semantic, procedural, refinement_trace and
@@ -219,30 +220,36 @@ class AsyncMemoryAPI(AsyncAPIBase):
             data=data,
             author=self._agent,
         )
-        return await self._store(calls.add(entry, ttl=ttl))
-
-    async def _store(self, call: Call[T]) -> T:
-        added = await self._with_room(call)
-        if isinstance(added, AddedEntry) and self._mover.is_overdue(added):
-            await self._mover.make_room()
+        _, added = await self._store(entry, partial(calls.add, ttl=ttl))
         return added
 
-    async def _with_room(self, call: Call[T]) -> T:
-        """Runs a call, making room and retrying if the memory is full.
+    async def _store[T](
+        self, entry: MemoryEntry, call_for: Callable[..., Call[T]]
+    ) -> tuple[str, T]:
+        """Runs the call that stores an entry. Returns the entry's ID and the call's result.
 
-        First moves entries out of Redis and retries. If the memory is still full, evicts entries of
-        the tenant that uses the most space, and retries once more.
+        An entry that 0.5.0 or earlier has stored keeps its ID, so that it is not stored twice.
         """
+        old_id = former_id(entry)
+        try:
+            added = await self._with_room(call_for(entry, former_id=old_id))
+        except Conflict as error:
+            if "has_former_id" not in error.facts:
+                raise
+            with suppress(NotFound):
+                old = await self._cold.get(old_id)
+                if comparable_text(old.content) == comparable_text(entry.content):
+                    entry = replace(entry, id=old_id)
+            added = await self._with_room(call_for(entry))
+        if isinstance(added, AddedEntry) and self._mover.is_overdue(added):
+            await self._mover.make_room()
+        return entry.id, added
+
+    async def _with_room[T](self, call: Call[T]) -> T:
+        """Runs a call. If the memory is full, moves entries to the cold tier and tries again."""
         with suppress_errors("memory-full"):
             return await self._engine.run(call)
         await self._mover.make_room()
-        try:
-            return await self._engine.run(call)
-        except Refused as error:
-            facts = error.facts
-            if not is_error(error, "memory-full") or "scope" not in facts:
-                raise
-            await self._mover.evict_for(facts["scope"], facts["size"], facts["tier"])
         return await self._engine.run(call)
 
     async def get(self, entry_id: str, /) -> MemoryEntry:
@@ -383,7 +390,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         )
         requested = {"importance": importance, "tags": tags, "ttl": ttl}
         kept = [name for name, value in requested.items() if value is None]
-        added = await self._store(calls.supersede(old, entry, ttl, kept))
+        _, added = await self._store(entry, partial(calls.supersede, old, ttl=ttl, kept=kept))
         await self._mover.update_row(old.id)
         return added
 
@@ -987,15 +994,16 @@ class AsyncMemoryAPI(AsyncAPIBase):
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
             known = "supersede" if successor in newer else "keep"
-            result = await self._store(calls.import_entry(entry, known))
+            entry_id, result = await self._store(entry, partial(calls.import_entry, known=known))
             if isinstance(result, AddedEntry) and (successor is None or successor in newer):
-                newer.add(entry.id)
+                newer.add(entry_id)
             if result == "cold":
                 try:
-                    await self.get(entry.id)
+                    await self.get(entry_id)
                 except NotFound:  # The cold store was lost, so the entry's content is missing.
-                    result = await self._store(calls.import_entry(entry, "replace"))
-            stored_as[name] = successor if result == "expired" else entry.id
+                    call_for = partial(calls.import_entry, known="replace")
+                    _, result = await self._store(replace(entry, id=entry_id), call_for)
+            stored_as[name] = successor if result == "expired" else entry_id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1
         return counts

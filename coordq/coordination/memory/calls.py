@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from coordq.base.untrusted_data import check_shape, read_each, read_int, read_ms
 from coordq.coordination.memory import validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
 from coordq.coordination.memory.tiers.retention import is_near_limit
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, as_text, named_call
 from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound, Refused
 
 SHARD: Final = 0
@@ -30,6 +31,7 @@ TIER_MAX: Final = 20_000
 """The maximum number of entries in each of the hot and warm tiers."""
 BYTES_MAX: Final = 128 * 1024 * 1024
 """The maximum total size of the hot and warm entries."""
+_CHECK_STORE: Final = "check that COORDQ_MEMORY_STORE names a cold store that works"
 _BODY: Final = {"content": str, "data": dict, "author": (str, None)}
 
 
@@ -46,9 +48,9 @@ def _read_body(body: bytes) -> dict[str, Any]:
     return {name: fields[name] for name in _BODY}
 
 
-def read_state(state: bytes) -> dict[str, Any]:
+def read_state(state: str) -> dict[str, Any]:
     """Parses an entry's metadata string (see memory/lib/memory) into fields. Raises ValueError."""
-    version, created_us, count, uses, used_ms, expires_ms, _, *texts = state.decode().split(" ", 13)
+    version, created_us, count, uses, used_ms, expires_ms, _, *texts = state.split(" ", 13)
     importance, tier, namespace, scope, entry_type, superseded_by, tags = texts
     return {
         "version": read_int(version, 0, 2**53),
@@ -70,11 +72,10 @@ def read_state(state: bytes) -> dict[str, Any]:
 def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
     """Parses the entry rows of a script reply, skipping rows that are corrupt or have no body."""
 
-    def read_row(
-        entry_id: bytes, state: bytes, body: bytes, vector: bytes, name: bytes
-    ) -> StoredEntry:
-        entry = MemoryEntry(entry_id.decode(), **_read_body(body), **read_state(state))
-        return StoredEntry(entry, vector, name.decode(errors="replace"))
+    def read_row(entry_id: bytes, state: bytes, body: bytes, *embedding: bytes) -> StoredEntry:
+        vector, embedder = embedding
+        entry = MemoryEntry(entry_id.decode(), **_read_body(body), **read_state(state.decode()))
+        return StoredEntry(entry, vector, as_text(embedder))
 
     body_column = 2
     return read_each("memory entry", read_row, (row for row in rows if row[body_column]))
@@ -95,6 +96,7 @@ def add(
     ttl: Duration | None = None,
     supersedes: str = "",
     kept: Collection[str] = (),
+    former_id: str = "",
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
@@ -104,24 +106,22 @@ def add(
         ttl: How long the entry is kept. None means the default of the entry's type.
         supersedes: The id of the entry that this one replaces.
         kept: Which of "importance", "tags" and "ttl" are inherited from the replaced entry.
+        former_id: An ID that the entry may already have; see `model.former_id`.
 
     Raises:
         Refused: The memory is full (`memory-full`).
         InvalidOption: An existing entry would get too many tags.
         NotFound: The entry to supersede does not exist (`memory-entry-not-found`).
-        Conflict: The entry to supersede has already been superseded.
+        Conflict: The entry to supersede has already been superseded, or `former_id` exists.
     """
 
     def read_reply(reply: list[Any]) -> AddedEntry:
-        if reply[0] != b"ok":
-            error = _refusal(reply, supersedes or entry.id)
-            if error.code == "memory-full":
-                error.facts.update(scope=entry.scope, size=len(encode_body(entry).encode()))
-            raise error
+        if reply[0] != "ok":
+            raise _refusal(reply, supersedes or entry.id)
         _, is_new, state, body, warm_entries, size, used_bytes, limit_bytes = reply
         fields = read_state(state) if state else {}
         if body:  # An existing entry keeps its original content.
-            fields |= _read_body(body)
+            fields |= _read_body(body.encode())
         near_limit = is_near_limit(used_bytes, limit_bytes)
         return AddedEntry(replace(entry, **fields), bool(is_new), warm_entries, size, near_limit)
 
@@ -140,12 +140,17 @@ def add(
         "tier_max": tier_max,
         "bytes_max": bytes_max,
         "tags_max": validation.TAGS_MAX,
+        "former_id": former_id,
     }
     return named_call("memory/add", SHARD, args, read_reply)
 
 
 def supersede(
-    old: MemoryEntry, new: MemoryEntry, ttl: Duration | None, kept: Collection[str]
+    old: MemoryEntry,
+    new: MemoryEntry,
+    ttl: Duration | None,
+    kept: Collection[str],
+    former_id: str = "",
 ) -> Call[AddedEntry]:
     """Stores `new` as the next version of `old`, and raises the same errors as `add`.
 
@@ -159,13 +164,15 @@ def supersede(
     elif new.content != old.content or (not old.expires_ms and validation.ttl_ms(ttl, "")):
         raise validation.invalid_entry(
             "content" if new.content != old.content else "ttl",
-            f"The entry {old.id} cannot supersede itself to change only case or white space, or to "
-            "get a ttl. Change its words, type, scope or data too; or forget it and add it again.",
+            f"The entry {old.id} cannot supersede itself to change only white space, or to get a "
+            "ttl. Change its words, type, scope or data too; or forget it and add it again.",
         )
-    return add(new, ttl=ttl, supersedes=old.id, kept=kept)
+    return add(new, ttl=ttl, supersedes=old.id, kept=kept, former_id=former_id)
 
 
-def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | str]:
+def import_entry(
+    entry: MemoryEntry, known: str = "keep", former_id: str = ""
+) -> Call[AddedEntry | str]:
     """Stores an exported entry with its times and counters.
 
     The reply is "expired" if the entry has expired, or the name of its tier if it already exists.
@@ -177,10 +184,10 @@ def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | s
     Raises:
         Refused: The memory is full (`memory-full`).
     """
-    added = add(entry)
+    added = add(entry, former_id=former_id)
 
     def read_reply(reply: list[Any]) -> AddedEntry | str:
-        return reply[-1].decode() if reply[0] in {b"expired", b"known"} else added.read(reply)
+        return reply[-1] if reply[0] in {"expired", "known"} else added.read(reply)
 
     args: NamedArguments = {
         "known": known,
@@ -195,26 +202,28 @@ def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | s
     return named_call("memory/import", SHARD, args, read_reply)
 
 
-def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
+def _refusal(reply: list[str], entry_id: str) -> CoordqError:
     reason = reply[0]
-    detail = reply[-1].decode()
-    if reason == b"missing":
+    detail = reply[-1]
+    if reason == "missing":
         return not_found(entry_id)
-    if reason == b"superseded":
+    if reason == "former":
+        return Conflict("The entry may exist under its former ID.", has_former_id=True)
+    if reason == "superseded":
         return Conflict(
             f"The memory entry {entry_id} was superseded by {detail} already. Supersede that one.",
             id=entry_id,
             superseded_by=detail,
         )
-    if reason == b"maxmemory":
+    if reason == "maxmemory":
         return _over_share("The entry was", int(reply[1]), detail)
-    if reason == b"tags":
+    if reason == "tags":
         return InvalidOption(
             f"The entry already exists, and would have more than {validation.TAGS_MAX} tags "
             "including its current ones. Pass fewer tags.",
             option="tags",
         )
-    advice = "give a shorter ttl" if detail == "hot" else "check that the cold store works"
+    advice = "give a shorter ttl" if detail == "hot" else _CHECK_STORE
     return Refused(
         f"The {detail} tier of the memory is full, and the entry was not stored. Forget entries, "
         f"or {advice}.",
@@ -227,7 +236,7 @@ def _over_share(subject: str, limit_bytes: int, tier: str) -> Refused:
     return Refused(
         f"{subject} not stored: the memory may use a quarter of Redis's maxmemory "
         f"({limit_bytes:,} bytes), so that tasks have room. Raise maxmemory, forget entries, or "
-        "check that COORDQ_MEMORY_STORE names a cold store that works.",
+        f"{_CHECK_STORE}.",
         code="memory-full",
         tier=tier,
     )
@@ -240,32 +249,23 @@ def forget(entry_id: str) -> Call[tuple[int, int]]:
     the call must be repeated. Every tombstone that the call wrote has a version of at least
     `since_us`, so `ColdTier.forget` can find the new tombstones.
     """
-
-    def read_reply(reply: list[Any]) -> tuple[int, int]:
-        status, since_us = reply
-        return status, int(since_us)
-
-    return Call("memory/forget", SHARD, (new_id(), entry_id), read_reply)
+    args = (new_id(), entry_id)
+    return Call("memory/forget", SHARD, args, lambda reply: (reply[0], int(reply[1])))
 
 
 def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
     """Reads up to PAGE entries or 256 KiB. Returns the number of IDs consumed, and the entries."""
-    return Call("memory/read", SHARD, tuple(ids[:PAGE]), lambda rows: (len(rows), read_rows(rows)))
+    args = tuple(ids[:PAGE])
+    return Call("memory/read", SHARD, args, lambda rows: (len(rows), read_rows(rows)), raw=True)
 
 
-def read_changes(cursor: bytes) -> Call[tuple[str, bytes, list[str]]]:
+def read_changes(cursor: str) -> Call[tuple[str, str, list[str]]]:
     """Reads which entries have changed. The reply is (status, next cursor, entry IDs).
 
     The status is "done", or "more" if further changes are waiting. It is "lost" if the change
     stream no longer contains the cursor.
     """
-
-    def read_reply(reply: list[Any]) -> tuple[str, bytes, list[str]]:
-        status, next_cursor, raw_ids = reply
-        ids = [entry_id.decode(errors="replace") for entry_id in raw_ids]
-        return status.decode(), next_cursor, ids
-
-    return Call("memory/read_changes", SHARD, (cursor,), read_reply)
+    return Call("memory/read_changes", SHARD, (cursor,), tuple)
 
 
 def expire() -> Call[int]:
@@ -292,9 +292,9 @@ def use(
         superseded: Whether superseded entries are valid too.
         tiers: The tiers in which a valid entry may be.
     """
-    by_id = {entry.id.encode(): entry for entry in entries}
+    by_id = {entry.id: entry for entry in entries}
 
-    def read_row(entry_id: bytes, state: bytes) -> MemoryEntry:
+    def read_row(entry_id: str, state: str) -> MemoryEntry:
         return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
 
     listed = [value for entry in entries for value in (entry.id, str(entry.version), entry.tier)]
@@ -305,11 +305,8 @@ def use(
         "tiers": " ".join(tiers),
         "results": listed,
     }
-    call = named_call(
-        "memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows)
-    )
-    call.is_optional = True
-    return call
+    read = partial(read_each, "memory entry", read_row)
+    return named_call("memory/use", SHARD, args, read, is_optional=True)
 
 
 def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
+from itertools import starmap
 from typing import Any, Final
 
 from coordq.base.file_reader import unknown_key
-from coordq.base.json_fields import read_json
+from coordq.base.json_lines import numbered_lines, parse_line
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import TIME_MAX_MS
-from coordq.coordination.memory.model import MemoryEntry, new_entry
+from coordq.coordination.memory.model import MemoryEntry, former_id, new_entry
 from coordq.coordination.memory.scopes import MemoryCaller
 from coordq.coordination.memory.validation import check_id, invalid_entry
 from coordq.errors import CoordqError
@@ -41,18 +42,14 @@ def read(
         raise invalid_entry("lines", message)
     entries: dict[str, list[MemoryEntry]] = {}
     order = TopologicalSorter[str]()
-    number = 1
-    try:
-        # Iterate inside the `try`, because reading a file can raise a decoding error.
-        for line in lines:
-            if not isinstance(line, str | bytes) or line.strip():
-                name, entry = _read_line(line, namespace, caller)
-                entries.setdefault(name, []).append(entry)
-                order.add(name, entry.superseded_by or "")
-            number += 1
-    except (ValueError, CoordqError) as error:
-        message = f"Line {number} is not an entry, so nothing was imported: {error}"
-        raise invalid_entry("lines", message) from None
+    for number, line in _numbered(lines):
+        try:
+            name, entry = _read_line(line, namespace, caller)
+        except (ValueError, CoordqError) as error:
+            message = f"Line {number} is not an entry, so nothing was imported: {error}"
+            raise invalid_entry("lines", message) from None
+        entries.setdefault(name, []).append(entry)
+        order.add(name, entry.superseded_by or "")
     try:
         return [
             (name, version) for name in order.static_order() for version in entries.get(name, ())
@@ -62,8 +59,24 @@ def read(
         raise invalid_entry("lines", f"{message} Correct its superseded_by.") from None
 
 
-def _read_line(line: object, namespace: str, caller: MemoryCaller) -> tuple[str, MemoryEntry]:
-    parsed = read_json(line) if isinstance(line, str | bytes) else None
+def _numbered(lines: Iterable[str | bytes]) -> Iterator[tuple[int, str]]:
+    try:
+        yield from numbered_lines(starmap(_as_text, enumerate(lines, 1)))
+    except ValueError as error:
+        raise invalid_entry("lines", f"Nothing was imported from the file: {error}.") from None
+
+
+def _as_text(number: int, line: object) -> str:
+    if not isinstance(line, str | bytes):
+        raise ValueError(f"line {number} is {type(line).__name__}, not a string")  # noqa: TRY004
+    try:
+        return line if isinstance(line, str) else line.decode()
+    except UnicodeDecodeError:
+        raise ValueError(f"line {number} is not UTF-8 text") from None
+
+
+def _read_line(line: str, namespace: str, caller: MemoryCaller) -> tuple[str, MemoryEntry]:
+    parsed = parse_line(line)
     if not isinstance(parsed, dict):
         raise ValueError("expected a JSON object.")  # noqa: TRY004 - like other malformed JSON
     fields: dict[str, Any] = {"content": "", "namespace": namespace}
@@ -72,6 +85,8 @@ def _read_line(line: object, namespace: str, caller: MemoryCaller) -> tuple[str,
         raise ValueError(unknown_key(unknown[0], _FIELDS))
     fields["scope"] = caller.full_scope(fields.get("scope"))
     entry = new_entry(**{name: fields[name] for name in _GIVEN if name in fields})
+    if fields.get("id") == former_id(entry):
+        entry = replace(entry, id=fields["id"])
     limits = _NUMBERS | _TIMES
     state: Any = {
         name: whole(name, fields[name], 0, limits[name]) for name in limits if name in fields

@@ -48,11 +48,3 @@ def memory_review(root: str) -> str:
 def memory_moving(root: str) -> str:
     """The expiring STRING that a client holds as a lock while moving entries to the cold tier."""
     return f"{root}memory:moving"
-
-
-def memory_refused(root: str, owner: str) -> str:
-    """The expiring STRING that records that no entry could be evicted to make room for a tenant.
-
-    While this key exists, clients do not repeat the search for entries to evict.
-    """
-    return f"{root}memory:refused:{owner}"

@@ -75,7 +75,7 @@ async def read_counts(
     stored = await scan_pairs(engine, calls.SHARD, "HSCAN", key)
     totals = {name: Counter[str]() for name in ("namespace", "scope", "type", "tier")}
 
-    def read(group: str, count: bytes) -> tuple[dict[str, str], int]:
+    def read(group: str, count: str) -> tuple[dict[str, str], int]:
         return dict(zip(totals, group.split(" "), strict=True)), read_int(count, 0)
 
     for group, count in read_each("memory counter", read, stored.items()):

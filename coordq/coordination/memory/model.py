@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from coordq.errors import PayloadTooLarge
 
 ENTRY_BYTES_MAX: Final = 1024 * 1024
 """The maximum combined size of an entry's UTF-8 content and JSON data."""
+_WORD_OR_INDENTATION: Final = re.compile(r"\n[ \t]+(?=\S)|\S+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +123,7 @@ def new_entry(
 ) -> MemoryEntry:
     """Validates the fields, and returns an entry that is not stored yet.
 
-    Contents that differ only in case, white space or Unicode composition get the same id.
+    Contents that have the same `comparable_text` get the same id.
     Raises InvalidInput (invalid-memory-entry, invalid-name), InvalidOption, PayloadTooLarge.
     """
     validation.check_text("content", content)
@@ -137,10 +139,12 @@ def new_entry(
         check_scope(scope),
         check_choice("type", type, validation.TYPES),
         data_json,
-        " ".join(unicodedata.normalize("NFD", content).lower().split()),
+        # The empty line keeps the ID of a text in lower case apart from every `former_id`.
+        "",
+        comparable_text(content),
     )
     return MemoryEntry(
-        id=blake2b("\n".join(identity).encode(), digest_size=16).hexdigest(),
+        id=_digest(identity),
         content=content,
         type=type,
         importance=validation.check_fraction("importance", importance),
@@ -150,3 +154,22 @@ def new_entry(
         data=read_json(data_json),
         author=None if author is None else validation.check_text("author", author),
     )
+
+
+def comparable_text(content: str) -> str:
+    """Returns a text without differences of Unicode composition or of the spaces between words.
+
+    Case and indentation stay, because they change the meaning of commands and code.
+    """
+    return " ".join(_WORD_OR_INDENTATION.findall(unicodedata.normalize("NFD", content).strip()))
+
+
+def former_id(entry: MemoryEntry) -> str:
+    """Returns the ID that 0.5.0 and earlier gave the entry. It ignores case and all white space."""
+    text = " ".join(unicodedata.normalize("NFD", entry.content).lower().split())
+    data_json = validation.encode_data(entry.data)
+    return _digest((entry.namespace, entry.scope, entry.type, data_json, text))
+
+
+def _digest(identity: Iterable[str]) -> str:
+    return blake2b("\n".join(identity).encode(), digest_size=16).hexdigest()

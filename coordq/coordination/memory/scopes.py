@@ -74,6 +74,7 @@ class MemoryCaller:
     team: str
     agent: str
     sees_all_tenants: bool
+    """Whether the caller has chosen `tenant="*"`. Its `tenant` is then ""."""
 
     @property
     def default_scope(self) -> str:
@@ -113,7 +114,10 @@ class MemoryCaller:
         return checked
 
     def own_scopes(self) -> tuple[str, ...]:
-        """Returns the memory scopes of the caller's tenant, team and agent, as a search filter."""
+        """Returns the memory scopes of the caller's tenant, team and agent, as a search filter.
+
+        A caller without any of these names gets an empty filter, which matches every scope.
+        """
         kinds = [kind for kind, name in self._names().items() if name]
         return self.filter_scopes(*kinds, *(["tenant"] if self.sees_all_tenants else []))
 

@@ -100,8 +100,10 @@ class MemoryJanitor(LeaderService):
             await mover.maintain()
             self._maintained_at = clock.monotonic()
         more = await mover.restore()
-        wanted = await term.engine.execute(0, "HGET", memory_keys.memory_totals(root), "embedder")
-        embedder = wanted and await asyncio.to_thread(self._load, wanted.decode(errors="replace"))
+        wanted = await term.engine.execute_text(
+            0, "HGET", memory_keys.memory_totals(root), "embedder"
+        )
+        embedder = wanted and await asyncio.to_thread(self._load, wanted)
         embedded = len(await cold.embed_some(embedder)) if embedder else 0
         self.counts.update(expire=expired, purge=purged, embed=embedded)
         return PAGE_PAUSE_S if expired or purged or more or embedded else CHECK_S

@@ -203,8 +203,8 @@ class AsyncPlansAPI(AsyncAPIBase):
         """
         cursor = first_cursor(name, self._shards)
         key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
-        plan_id = await self._engine.execute(cursor.shard, "HGET", key, "id")
-        cursor = replace(cursor, id=(plan_id or b"").decode(errors="replace"))
+        plan_id = await self._engine.execute_text(cursor.shard, "HGET", key, "id")
+        cursor = replace(cursor, id=plan_id or "")
         await self._engine.run(calls.delete(cursor))
         while await self._engine.run(free_plan_results(cursor.shard)):
             pass

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from zlib import crc32
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.call import Argument, Call, NamedArguments, as_text, named_call, read_into
+from coordq.engine.codes import PLANS
 
-T = TypeVar("T")
-START: Final = "0-0"
 LIST_PAGE: Final = 200
 
 
@@ -61,9 +60,9 @@ class PlanCursor:
     snapshot_id: str = ""
     snapshot_bytes: int = 0
     is_sealed: bool = False
-    last: str = START
+    last: str = PLANS.START
     """The ID of the newest stream entry that the replica knows to exist."""
-    position: str = START
+    position: str = PLANS.START
     """The ID of the last stream entry that the replica has read."""
 
     @property
@@ -94,12 +93,8 @@ def shard_of_plan(name: str, shards: int) -> int:
     return crc32(name.encode()) % shards
 
 
-def _call(script: str, cursor: PlanCursor, read: Callable[[Any], T], *args: Argument) -> Call[T]:
+def _call[T](script: str, cursor: PlanCursor, read: Callable[[Any], T], *args: Argument) -> Call[T]:
     return Call(script, cursor.shard, (cursor.name, *args), read)
-
-
-def _ignore(_reply: object) -> None:
-    return None
 
 
 def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanOptions]:
@@ -108,7 +103,7 @@ def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanO
     If `plan_id` is "", a missing plan is not created.
     """
     args = (plan_id, options.trim_after, options.window_ms, options.retention_ms)
-    return _call("plans/create", cursor, lambda reply: PlanOptions(*reply), *args)
+    return _call("plans/create", cursor, read_into(PlanOptions), *args)
 
 
 EVENTS_PER_DELTA: Final = 100
@@ -128,20 +123,10 @@ def exchange(
 
     def read(reply: list[Any]) -> DeltaPage:
         if len(reply) == 1:
-            return DeltaPage(reply[0].decode(), cursor)
-        status, plan_id, generation, snapshot_id, size, sealed, last, position, deltas = reply
-        next_cursor = PlanCursor(
-            name=cursor.name,
-            shard=cursor.shard,
-            id=plan_id.decode(),
-            generation=generation,
-            snapshot_id=snapshot_id.decode(),
-            snapshot_bytes=size,
-            is_sealed=bool(sealed),
-            last=last.decode(),
-            position=position.decode(),
-        )
-        return DeltaPage(status.decode(), next_cursor, deltas)
+            return DeltaPage(as_text(reply[0]), cursor)
+        *head, deltas = reply
+        status, *place = as_text(head)
+        return DeltaPage(status, read_into(PlanCursor)([cursor.name, cursor.shard, *place]), deltas)
 
     args: NamedArguments = {
         "name": cursor.name,
@@ -155,7 +140,7 @@ def exchange(
         "follows": int(only_follows_tasks),
         "events": "\n".join(events[:EVENTS_PER_DELTA]),
     }
-    return named_call("plans/exchange", cursor.shard, args, read)
+    return named_call("plans/exchange", cursor.shard, args, read, raw=True)
 
 
 def begin_trim(cursor: PlanCursor, snapshot_id: str) -> Call[bool]:
@@ -203,7 +188,7 @@ def add_conflicts(cursor: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> C
     """Stores conflicts, given as (hash of the conflict ID, conflict JSON) pairs."""
     words = (word for conflict in conflicts for word in conflict)
     args = (cursor.name, cursor.id, cursor.snapshot_id, *words)
-    return Call("plans/add_conflicts", cursor.shard, args, _ignore, is_optional=True)
+    return Call("plans/add_conflicts", cursor.shard, args, lambda _: None, is_optional=True)
 
 
 def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
@@ -214,7 +199,7 @@ def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
 
 def delete(cursor: PlanCursor) -> Call[None]:
     """Deletes the plan, but only if the stored plan still has the ID that is in `cursor`."""
-    return _call("plans/delete", cursor, _ignore, cursor.id, "")
+    return _call("plans/delete", cursor, lambda _: None, cursor.id, "")
 
 
 def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:
@@ -222,15 +207,8 @@ def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:
     return Call("plans/list", shard, (after, LIST_PAGE), lambda rows: [_info(*row) for row in rows])
 
 
-def _info(name: bytes, deltas: int, fields: list[bytes | None]) -> PlanInfo:
+def _info(name: str, deltas: int, fields: list[str | None]) -> PlanInfo:
     numbers = map(count_or_zero, fields or [None] * 6)
     created_ms, updated_ms, generation, snapshot_bytes, stream_bytes, conflicts = numbers
-    return PlanInfo(
-        name=name.decode(errors="replace"),
-        created_ms=created_ms,
-        updated_ms=updated_ms,
-        generation=generation,
-        deltas=deltas,
-        stored_bytes=snapshot_bytes + stream_bytes,
-        conflicts=conflicts,
-    )
+    stored_bytes = snapshot_bytes + stream_bytes
+    return PlanInfo(name, created_ms, updated_ms, generation, deltas, stored_bytes, conflicts)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, Generic, Never, TypeVar
+from typing import Any, Final, Never
 
 from coordq.base.durations import as_seconds
 from coordq.base.names import check_name
@@ -25,7 +25,6 @@ from coordq.coordination.plans.shared_values import (
 )
 from coordq.errors import InvalidInput
 
-T = TypeVar("T")
 _FIELDS: Final = (*FIELD_RULES, "description", "labels")
 STATUSES: Final = ("todo", "queued", "running", "blocked", "done", "failed", "cancelled")
 """The item statuses that affect a plan's progress and the dependencies between its items.
@@ -39,7 +38,7 @@ _SUGGESTED_STATUS: Final = {
 }
 
 
-class _ItemField(Generic[T]):
+class _ItemField[T]:
     """An attribute that reads the current value of a field."""
 
     def __init__(self, default: T) -> None:
@@ -210,7 +209,7 @@ class PlanItem(StateHandle):
         return f"PlanItem({self.id!r}, title={self.title!r}, status={self.status!r})"
 
 
-def item_id(item: T | PlanItem) -> T | str:
+def item_id[T](item: T | PlanItem) -> T | str:
     """Returns the ID of a PlanItem. Any other value is returned unchanged."""
     return item.id if isinstance(item, PlanItem) else item
 

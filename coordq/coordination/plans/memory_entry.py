@@ -24,7 +24,7 @@ from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.plan_copy import read_copy
 from coordq.coordination.plans.tasks.driver_handover import last_driver
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import NamedArguments, named_call
+from coordq.engine.call import NamedArguments, as_text, named_call
 
 ITEMS_BYTES_MAX: Final = 256_000
 KEPT_PER_PLAN: Final = 24
@@ -102,10 +102,11 @@ async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
             "room": room,
             "forgotten": surplus,
         }
-        surplus = await engine.run(named_call("plans/record_snapshot", SHARD, args, list))
+        call = named_call("plans/record_snapshot", SHARD, args, list[bytes], raw=True)
+        surplus = await engine.run(call)
         if not surplus:
             return
         for row in surplus:
             entry_id, _, _ = row.partition(b" ")
-            await engine.run(forget(entry_id.decode(errors="replace")))
+            await engine.run(forget(as_text(entry_id)))
         new_row = ""

@@ -67,7 +67,10 @@ class PlanConflict(JSONFields):
     field: str
     kept: Any = None
     lost: Any = None
-    """The lost value. Like `kept`, it is truncated JSON if it exceeds 4,096 characters."""
+    """The lost value. Like `kept`, it is truncated JSON if it exceeds 4,096 characters.
+
+    A conflict that is read from Redis has at most 1,000 characters of each value.
+    """
     kept_by: str = ""
     lost_by: str = ""
     at_ms: int = 0

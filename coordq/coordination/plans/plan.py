@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import datetime
 from textwrap import shorten
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coordq.base import clock
 from coordq.base.durations import Duration
@@ -75,8 +75,6 @@ from coordq.work.tasks.options.builtin_names import check_not_reserved
 from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.options.table import PRIORITIES
 from coordq.work.tasks.options.values import to_unix_ms
-
-R = TypeVar("R")
 
 
 class AsyncPlan(PlanView, AsyncAPIBase):
@@ -207,7 +205,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         """
         return ItemTasks(self._engine, self.name, self._replicator.exchange.cursor.shard)
 
-    async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    async def _call[R](self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._replicator.check_open()
         return await result_of(self._plans.thread.submit(work))
 

@@ -17,18 +17,13 @@ from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.errors import (
-    InvalidArguments,
-    InvalidOption,
-    PayloadTooLarge,
-    invalid_time,
-)
+from coordq.errors import InvalidArguments, InvalidOption, PayloadTooLarge, invalid_time
 from coordq.work.tasks.options.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.options.model import DEFAULTS, unique_digest
 from coordq.work.tasks.options.table import NAMES
 from coordq.work.tasks.result_refs import FROM
-from coordq.work.tasks.values import ambiguous_values
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values import ambiguous_values
+from coordq.work.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
@@ -301,7 +296,7 @@ class VerdictRequest:
         """
         try:
             encoded = canonical_json(result["certificate"])
-        except (TypeError, KeyError, ValueError):
+        except TypeError, KeyError, ValueError:
             raise invalid_certificate(
                 f"The result of {self.task!r} has no certificate: no judges decided it."
             ) from None

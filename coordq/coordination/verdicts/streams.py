@@ -19,7 +19,6 @@ from coordq.base import clock
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.schema import read_time
 from coordq.errors import CoordqError, RedisAccessDenied, UnrecognizedData
 
 WORKERS: Final = ""
@@ -148,7 +147,7 @@ class JudgeStreams:
         A position is invalid if it lies beyond the end of the stream. Stream IDs are timestamps, so
         this can happen after a failover to a server whose clock is behind.
         """
-        now_ms = read_time(await self._engine.execute(0, "TIME"))
+        now_ms = await self._engine.now_ms()
         self._raise_allowances((clock.monotonic() - self._checked_at) * ALLOWANCE_PER_S)
         self._checked_at = clock.monotonic()
         for key, position in wanted.items():

@@ -27,7 +27,7 @@ def read_status(engine: AbstractEngine) -> DurabilityStatus:
     if not engine.address.can_have_replicas:
         return DurabilityStatus(Mode.AUTO, replicas=0)
     shards: list[list[Any]] = engine.run_many(
-        Call("durability/get", shard, (), list) for shard in range(engine.shards)
+        Call("durability/get", shard, (), list, raw=True) for shard in range(engine.shards)
     )
     # Shards can disagree after an interrupted change. Report the weakest stored mode, because a
     # process that reads that shard follows it.

@@ -11,12 +11,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Concatenate, Protocol, Self
 
 from coordq.base import clock, handler_state
 from coordq.engine import acl, schema, scripts, server_info
 from coordq.engine._sync.snapshots import check_new_namespace
-from coordq.engine.call import Argument, Call, MakeRoomResult, blocking, make_room, next_page
+from coordq.engine.call import (
+    Argument,
+    Call,
+    MakeRoomResult,
+    as_text,
+    blocking,
+    make_room,
+    next_page,
+)
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.durability_wait import ROUND_S, Confirmation
@@ -45,7 +53,6 @@ from coordq.errors import (
     SchemaMismatch,
 )
 
-T = TypeVar("T")
 POLL_S = 0.25
 """The polling interval used when a blocking command has to be emulated by polling."""
 ROOM_POLL_S = 1.0
@@ -63,7 +70,7 @@ class AbstractEngine(EngineBase, ABC):
     """The base class of an engine, which adds Redis requests to the state in `EngineBase`."""
 
     @abstractmethod
-    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call, and repeats it if the connection is lost.
 
         Args:
@@ -78,11 +85,11 @@ class AbstractEngine(EngineBase, ABC):
         """
 
     @abstractmethod
-    def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
+    def run_many[T](self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs a batch of calls on any shards, and returns their results in order."""
 
     @abstractmethod
-    def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
+    def _run_pooled[T](self, call: Call[T], deadline: Deadline | None) -> T:
         """Runs a call that is made from within another call, ignoring the limit on open calls.
 
         The outer call already counts towards that limit. If the inner call had to queue, each could
@@ -112,6 +119,20 @@ class AbstractEngine(EngineBase, ABC):
     @abstractmethod
     def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
+
+    def execute_text(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
+        """Like `execute`, but returns the reply's strings as text."""
+        return as_text(self.execute(shard, *command, timeout_s=timeout_s))
+
+    def now_ms(self, shard: int = 0) -> int:
+        """Returns the time of a shard's server, in milliseconds since 1970."""
+        return schema.read_time(self.execute(shard, "TIME"))
+
+    def run_on_shards[**P, T](
+        self, make_call: Callable[Concatenate[int, P], Call[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> list[T]:
+        """Runs `make_call(shard, ...)` on one shard after the other, and returns the results."""
+        return [self.run(make_call(shard, *args, **kwargs)) for shard in range(self.shards)]
 
     def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
         """Runs a command. Returns None if the server has disabled or denied the command."""
@@ -166,9 +187,9 @@ class AbstractEngine(EngineBase, ABC):
             self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
         if is_stored and not isinstance(denied, Exception):
-            self.info_copies.reset(0, is_needed=check_rights.read(denied))
+            self.info_copies.reset(0, is_needed=check_rights.parse(denied))
             self.rights_checked.add(0)
-            self.shards = hello.read(layout)
+            self.shards = hello.parse(layout)
         else:
             if isinstance(layout, list) and not is_stored:
                 check_new_namespace(self, info)
@@ -211,11 +232,7 @@ class AbstractEngine(EngineBase, ABC):
         self.close()
 
 
-E = TypeVar("E", bound=AbstractEngine)
-C = TypeVar("C", bound=ServerConnection)
-
-
-class ShardConnection(ABC, Generic[E, C]):
+class ShardConnection[E: AbstractEngine, C: ServerConnection](ABC):
     """One connection to one shard, which is replaced when it breaks. Not for concurrent use."""
 
     __slots__ = ("_deadline", "_engine", "connection", "shard")
@@ -253,7 +270,7 @@ class ShardConnection(ABC, Generic[E, C]):
     ) -> AbstractContextManager[None]:
         """Returns a context manager in which requests time out after `wait_s` plus `block_s`."""
 
-    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one call, with the same arguments and errors as the engine's `run`."""
         self._deadline = deadline or self._engine.new_deadline()
         packed = self._engine.encoder.pack(call)
@@ -309,17 +326,17 @@ class ShardConnection(ABC, Generic[E, C]):
         self._deadline = self._engine.new_deadline()
         self._keep(self._repeat_if_lost(lambda: connect(self._deadline)))
 
-    def read(self, call: Call[T], reply: Any) -> T:
+    def read[T](self, call: Call[T], reply: Any) -> T:
         """Returns the result of a call from its raw reply."""
         return read_reply(call, reply)
 
-    def _repeat_if_lost(self, attempt: Callable[[], T]) -> T:
+    def _repeat_if_lost[T](self, attempt: Callable[[], T]) -> T:
         try:
             return attempt()
         except ConnectionLost as error:
             return self._repeat_until_connected(attempt, error)
 
-    def _repeat_until_connected(self, attempt: Callable[[], T], error: ConnectionLost) -> T:
+    def _repeat_until_connected[T](self, attempt: Callable[[], T], error: ConnectionLost) -> T:
         """Repeats an attempt that has failed with `error`, if there is time left."""
         where = self._engine.address.shown
         timeout_s = self._engine.redis_timeout_s
@@ -335,7 +352,7 @@ class ShardConnection(ABC, Generic[E, C]):
         if self.shard not in engine.rights_checked:
             check = acl.check_rights(engine.namespace, self.shard)
             denied = self._run_by_sha_or_source(check, engine.encoder.pack(check))
-            engine.info_copies.reset(self.shard, is_needed=check.read(denied))
+            engine.info_copies.reset(self.shard, is_needed=check.parse(denied))
             engine.rights_checked.add(self.shard)
             engine.loss_detector.checked.discard(self.shard)
         if self.shard not in engine.loss_detector.checked:
@@ -395,7 +412,7 @@ class ShardConnection(ABC, Generic[E, C]):
         count = 1 if engine.address.kind == "cluster" else engine.shards
         for offset in range(count):
             call = make_room((self.shard + offset) % engine.shards, is_full=True)
-            room = call.read(self._run_by_sha_or_source(call, engine.encoder.pack(call)))
+            room = call.parse(self._run_by_sha_or_source(call, engine.encoder.pack(call)))
             if room.has_deleted:
                 break
         return room

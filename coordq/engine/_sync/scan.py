@@ -3,29 +3,33 @@
 
 from __future__ import annotations
 
-from coordq.engine.call import PAGE
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from coordq.engine.call import PAGE, as_dict, as_text
 from coordq.engine.sync_engine import Engine
 
 
 def scan_set(engine: Engine, shard: int, key: str) -> set[str]:
     """Returns the members of a SET."""
-    members = scan_as_list(engine, shard, "SSCAN", key)
-    return {member.decode(errors="replace") for member in members}
+    return set(scan_as_list(engine, shard, "SSCAN", key))
 
 
-def scan_pairs(engine: Engine, shard: int, command: str, key: str) -> dict[str, bytes]:
+def scan_pairs(engine: Engine, shard: int, command: str, key: str) -> dict[str, str]:
     """Returns the values of a HASH by field (HSCAN), or the scores of a ZSET by member (ZSCAN)."""
-    flat = scan_as_list(engine, shard, command, key)
-    pairs = zip(flat[::2], flat[1::2], strict=True)
-    return {name.decode(errors="replace"): value for name, value in pairs}
+    return as_dict(scan_as_list(engine, shard, command, key))
 
 
-def scan_as_list(engine: Engine, shard: int, command: str, key: str) -> list[bytes]:
+def scan_as_list(engine: Engine, shard: int, command: str, key: str) -> list[str]:
     """Scans a key to the end and returns all results. As with any scan, there may be duplicates."""
-    items: list[bytes] = []
-    cursor = b"0"
-    while True:
-        cursor, page = engine.execute(shard, command, key, cursor, "COUNT", PAGE)
-        items += page
-        if cursor == b"0":
-            return items
+    pages = scan_pages(partial(engine.execute, shard), command, key)
+    return [item for page in pages for item in page]
+
+
+def scan_pages(execute: Callable[..., Any], *command: str, match: str = "*") -> Iterator[list[str]]:
+    """Yields the pages of a command such as `SCAN` or `HSCAN key`, which `execute` sends."""
+    cursor = None
+    while cursor != "0":
+        cursor, page = as_text(execute(*command, cursor or 0, "MATCH", match, "COUNT", PAGE))
+        yield page

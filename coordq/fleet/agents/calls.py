@@ -6,13 +6,22 @@ registry with the data from worker heartbeats.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
-from coordq.base.untrusted_data import check_shape, read_ms
-from coordq.engine.call import Argument, Call, NamedArguments, named_call, paged, sum_of_pages
+from coordq.base.untrusted_data import check_shape, none_if_damaged, read_each, read_ms
+from coordq.engine.call import (
+    Argument,
+    Call,
+    NamedArguments,
+    as_dict,
+    named_call,
+    paged,
+    read_into,
+    sum_of_pages,
+)
 from coordq.engine.codes import AGENT_KIND
 from coordq.fleet.agents.model import AgentProfile
 from coordq.work.tasks.calls.agent_totals import AgentTotals, read_totals
@@ -46,8 +55,8 @@ class AgentRecord:
     created_ms: int
     changed_ms: int
     hosted: bool
-    description: bytes
-    overrides: bytes
+    description: str
+    overrides: str
 
 
 class ExternalAgent(NamedTuple):
@@ -81,7 +90,7 @@ class RegistryDelta:
     external: Mapping[str, ExternalAgent] | None
     """The external agents by name, or None if they have not changed."""
     offline_since: Mapping[str, int] | None
-    infos: tuple[bytes, ...] | None
+    infos: tuple[str, ...] | None
     """The JSON status that each worker sends with its heartbeat, or None if not requested."""
     totals: Mapping[str, AgentTotals] | None = None
     """The run totals of each agent, or None if the workers' statuses were not requested."""
@@ -95,12 +104,7 @@ def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[i
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:
     """Unregisters a worker's agents. Returns the names of the agents that have no worker left."""
-
-    def read(reply: Any) -> list[str]:
-        _, names = reply
-        return [name.decode() for name in names]
-
-    return paged("agents/clear_hosted", 0, (worker,), read)
+    return paged("agents/clear_hosted", 0, (worker,), lambda reply: list(reply[1]))
 
 
 def register_agent(
@@ -123,7 +127,7 @@ def register_agent(
         "load": _load_text(load),
         "expected": expected,
     }
-    return named_call("agents/register", 0, args, _read_result)
+    return named_call("agents/register", 0, args, read_into(UpdateResult))
 
 
 def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
@@ -141,7 +145,7 @@ def reserve_name(name: str, owner: str, ttl_s: float, *, replaces: str = "") -> 
     that client is given as `replaces`.
     """
     args = (name, owner, replaces, round(ttl_s * 1000))
-    return Call("agents/reserve_name", 0, args, lambda reply: reply.decode(errors="replace"))
+    return Call("agents/reserve_name", 0, args, str)
 
 
 def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[UpdateResult]:
@@ -150,12 +154,12 @@ def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[
     Args:
         overrides: The JSON string built by `model.overrides_text`.
     """
-    return Call("agents/override", 0, (name, version, overrides, by), _read_result)
+    return Call("agents/override", 0, (name, version, overrides, by), read_into(UpdateResult))
 
 
 def unregister_agent(name: str, *, delete: bool = False) -> Call[UpdateResult]:
     """Marks an external agent as offline. With `delete`, deletes the agent instead."""
-    return Call("agents/unregister", 0, (name, int(delete)), _read_result)
+    return Call("agents/unregister", 0, (name, int(delete)), read_into(UpdateResult))
 
 
 def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
@@ -164,7 +168,7 @@ def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
     Returns "ok", "unknown" (`name` does not exist), "nobody" (`by` does not exist) or "circle" (the
     stand-ins would form a cycle).
     """
-    return Call("agents/set_stand_in", 0, (name, by, set_by), lambda reply: reply.decode())
+    return Call("agents/set_stand_in", 0, (name, by, set_by), str)
 
 
 def expire_agents(epoch: int, *, after_s: float = STAND_IN_AFTER_S) -> Call[tuple[int, int]]:
@@ -191,7 +195,7 @@ def get_agents(since: int = 0, *, live: bool = True) -> Call[RegistryDelta]:
 
 def read_stand_ins(flat: Sequence[Any]) -> dict[str, StandIn]:
     """Parses the `stand-ins` hash into a mapping from each absent agent to its stand-in."""
-    return dict(_parse_values(flat, _stand_in))
+    return _parse_values(flat, _stand_in)
 
 
 def resolve_stand_ins(stand_ins: Mapping[str, StandIn]) -> dict[str, str]:
@@ -214,11 +218,6 @@ def _load_text(load: float | None) -> str:
     return "" if load is None else f"{load:.3f}"
 
 
-def _read_result(reply: Any) -> UpdateResult:
-    status, number = reply
-    return UpdateResult(status.decode(), int(number))
-
-
 def _read_delta(reply: Any) -> RegistryDelta:
     _, now_ms, revision, is_complete, records, stand_ins, external, offline_since, infos, totals = (
         reply
@@ -227,52 +226,36 @@ def _read_delta(reply: Any) -> RegistryDelta:
         now_ms,
         int(revision),
         is_complete == 1,
-        {name: _read_record(text) for name, text in _pairs(records)},
+        {name: _read_record(text) for name, text in as_dict(records).items()},
         read_stand_ins(stand_ins),
-        None if external is None else dict(_parse_values(external, _read_external)),
-        None if offline_since is None else dict(_parse_values(offline_since, read_ms)),
-        None if infos is None else tuple(dict(_pairs(infos)).values()),
+        None if external is None else _parse_values(external, _read_external),
+        None if offline_since is None else _parse_values(offline_since, read_ms),
+        None if infos is None else tuple(as_dict(infos).values()),
         None if totals is None else read_totals(totals),
     )
 
 
-def _pairs(flat: Sequence[Any]) -> Iterator[tuple[str, Any]]:
-    for name, value in zip(flat[::2], flat[1::2], strict=False):
-        yield name.decode(errors="replace"), value
+def _parse_values[T](flat: Sequence[str], parse: Callable[[str], T]) -> dict[str, T]:
+    """Parses the values of a hash, and leaves out the damaged ones."""
+    rows = as_dict(flat).items()
+    return dict(read_each("registry entry", lambda name, text: (name, parse(text)), rows))
 
 
-def _parse_values(flat: Sequence[Any], parse: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the fields of a hash with their parsed values, skipping malformed values."""
-    for name, text in _pairs(flat):
-        try:
-            yield name, parse(text)
-        except (ValueError, TypeError, IndexError, AttributeError):
-            continue
-
-
-def _read_record(text: bytes | None) -> AgentRecord | None:
+@none_if_damaged
+def _read_record(text: str) -> AgentRecord:
     """Parses an entry of the `agents` hash. Returns None if it is missing or malformed."""
-    try:
-        head, base, override_json = (text or b"").split(b"\n")
-        version, revision, created, changed, kind = head.split(b" ")
-        return AgentRecord(
-            int(version),
-            int(revision),
-            read_ms(created),
-            read_ms(changed),
-            kind == AGENT_KIND.HOSTED.encode(),
-            base,
-            override_json,
-        )
-    except ValueError:
-        return None
+    head, base, overrides = text.split("\n")
+    version, revision, created, changed, kind = head.split(" ")
+    times = read_ms(created), read_ms(changed)
+    is_hosted = kind == AGENT_KIND.HOSTED
+    return AgentRecord(int(version), int(revision), *times, is_hosted, base, overrides)
 
 
-def _read_external(text: bytes) -> ExternalAgent:
-    until, _, load = text.split(b" ")
+def _read_external(text: str) -> ExternalAgent:
+    until, _, load = text.split(" ")
     return ExternalAgent(read_ms(until), check_shape(float(load), float) if load else None)
 
 
-def _stand_in(text: bytes) -> StandIn:
-    by, who, since = text.decode().split(" ")
+def _stand_in(text: str) -> StandIn:
+    by, who, since = text.split(" ")
     return StandIn(by, who, read_ms(since))

@@ -407,7 +407,7 @@ class AgentHosting:
     counts: AgentCounts = field(default_factory=AgentCounts)
 
 
-def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
+def read_hosting(infos: Iterable[str]) -> dict[str, AgentHosting]:
     """Groups the workers' heartbeat data by agent, skipping malformed entries."""
     live: dict[str, AgentHosting] = {}
     for info in map(read_worker_info, infos):

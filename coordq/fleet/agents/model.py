@@ -16,8 +16,8 @@ from coordq.base.durations import as_seconds
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
-from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, invalid_agent
+from coordq.base.untrusted_data import check_shape, read_ms, reading
+from coordq.errors import CoordqError, InvalidInput, invalid_agent
 
 Persona = Mapping[str, Any]
 
@@ -121,14 +121,10 @@ def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -
 
     Raises UnrecognizedData if the JSON is malformed.
     """
-    try:
+    with reading(f"The registry entry of agent {agent!r}", agent=agent):
         facts = {**parse_json_object(base), **parse_json_object(overrides)}
         ttl_ms = facts.pop("ttl_ms", 0)
         return AgentProfile(**check_fields(agent, facts), ttl_ms=read_ms(ttl_ms))
-    except (*READ_ERRORS, CoordqError) as error:
-        raise UnrecognizedData(
-            f"The registry entry of agent {agent!r} was not written by coordq.", agent=agent
-        ) from error
 
 
 def parse_json_object(text: str | bytes) -> dict[str, Any]:

@@ -88,7 +88,7 @@ def recommend(
     ranked = []
     for view in available:
         parts = _parts(view, preferred, fastest_ms, experience.get(view.name))
-        score = sum(map(mul, WEIGHTS, parts))
+        score = sum(map(mul, WEIGHTS, parts, strict=True))
         if breakers.get(view.name) == HALF_OPEN:
             score *= HALF_OPEN_FACTOR
         ranked.append((-score, view.name, view, parts))

@@ -7,7 +7,6 @@ because the two names share one of their three distinct words.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -16,7 +15,7 @@ from typing import Final
 from coordq.base.confidence_interval import wilson_interval
 from coordq.base.json_fields import JSONFields
 from coordq.base.tokenizer import words
-from coordq.engine.codes import STATE
+from coordq.engine.codes import STATE, TASKS
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory
 from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.events.model import Event
@@ -25,11 +24,6 @@ from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.options.spec import TaskSpec
 
 SIMILARITY_MIN: Final = 0.25
-RUNS_KEPT: Final = 32
-"""The number of runs in a track record.
-
-Older runs are dropped, so that old failures stop counting against an agent.
-"""
 RUNS_MIN: Final = 3
 """The number of runs that an agent needs before its track record is compared with others."""
 RETRY_AFTER_MS: Final = 600_000
@@ -152,7 +146,9 @@ class OpenRuns:
     """
 
     def __init__(self) -> None:
-        self._runs: OrderedDict[str, str] = OrderedDict()
+        from cachetools import FIFOCache  # Workers import this module, but few follow events.
+
+        self._runs: FIFOCache[str, str] = FIFOCache(RUNS_OPEN_MAX)
 
     def worker_of(self, event: Event) -> str:
         """Returns the worker whose run an event starts or ends, or "" if there is none.
@@ -161,8 +157,6 @@ class OpenRuns:
         """
         if event.kind == "running":
             self._runs[event.subject] = event.detail
-            if len(self._runs) > RUNS_OPEN_MAX:
-                self._runs.popitem(last=False)
             return event.detail
         if event.kind in {"crashed", "lease-expired", "released"}:
             self._runs.pop(event.subject, None)
@@ -244,6 +238,6 @@ def count_runs(events: Iterable[tuple[Event, str]]) -> list[TrackRecord]:
             runs.setdefault((agent, event.name), []).append(event)
     records = []
     for (agent, task), endings in runs.items():
-        outcomes = "".join(OUTCOMES[ending.kind] for ending in endings[-RUNS_KEPT:])
+        outcomes = "".join(OUTCOMES[ending.kind] for ending in endings[-TASKS.TRACK_RECORD_RUNS :])
         records.append(TrackRecord(agent, task, outcomes, last_ms=endings[-1].ms))
     return records

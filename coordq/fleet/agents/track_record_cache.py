@@ -16,7 +16,7 @@ from coordq.base.ids import is_id
 from coordq.base.untrusted_data import read_each, read_ms
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, Call
+from coordq.engine.call import PAGE, Call, as_dict
 from coordq.errors import RedisUnreachable
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import (
@@ -40,13 +40,13 @@ async def read_stored(engine: AsyncEngine) -> list[TrackRecord]:
     Malformed records are logged and skipped.
     """
     key = agent_keys.track_records(keys.root(engine.namespace, 0))
-    flat = await engine.execute(0, "HGETALL", key)
-    return read_each("track record", _read_record, zip(flat[::2], flat[1::2], strict=True))
+    stored = as_dict(await engine.execute_text(0, "HGETALL", key))
+    return read_each("track record", _read_record, stored.items())
 
 
-def _read_record(field: bytes, value: bytes) -> TrackRecord:
-    (agent, task) = field.decode().split(" ")
-    (ms, outcomes) = value.decode().split(" ")
+def _read_record(field: str, value: str) -> TrackRecord:
+    (agent, task) = field.split(" ")
+    (ms, outcomes) = value.split(" ")
     if not re.fullmatch("[sf]+", outcomes):
         raise ValueError("outcomes must be the letters s and f")
     return TrackRecord(agent, task, outcomes, read_ms(ms))
@@ -58,7 +58,7 @@ def _is_recording(reply: Any) -> bool:
     Returns True if `client.memory` is in use and the leader has begun to read task events.
     """
     settings, cursors, has_entries, _ = reply
-    return bool(settings or has_entries) and any(map(bytes.isdigit, cursors[::2]))
+    return bool(settings or has_entries) and any(map(str.isdigit, cursors[::2]))
 
 
 async def read_records(engine: AsyncEngine, directory: Directory) -> list[TrackRecord]:

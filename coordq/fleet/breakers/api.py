@@ -264,7 +264,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
             with skip_replica_wait():  # A missing replica would use up the time limit.
                 async with time_limit(REPORT_TIMEOUT_S):
                     reply = await self._engine.run(call)
-        except (ReadOnly, RedisUnreachable, TimeoutError):
+        except ReadOnly, RedisUnreachable, TimeoutError:
             with state.lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None

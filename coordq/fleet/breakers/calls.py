@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import starmap
 from typing import Any, Final
 
 from coordq.base.ids import new_id
@@ -11,7 +12,7 @@ from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
-from coordq.engine.call import Call, NamedArguments, named_call, paged
+from coordq.engine.call import Call, NamedArguments, named_call, paged, read_into
 from coordq.fleet.breakers.model import Thresholds, check_subject, invalid_breaker, read_thresholds
 
 OVERRIDES: Final = ("open", "closed", "reset")
@@ -141,18 +142,7 @@ def record_calls(
         "ask": int(ask),
         "trial_ms": PROBE_TIMEOUT_MS,
     }
-    return named_call("breakers/record_calls", 0, args, _answer)
-
-
-def _answer(reply: Any) -> BreakerReply:
-    state, forced, wait_ms, allowed, token = reply
-    return BreakerReply(
-        state.decode(errors="replace"),
-        forced.decode(errors="replace"),
-        wait_ms,
-        allowed == 1,
-        token.decode(errors="replace"),
-    )
+    return named_call("breakers/record_calls", 0, args, read_into(BreakerReply))
 
 
 def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[bool]:
@@ -183,22 +173,18 @@ def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
     for subject in subjects:
         check_subject(subject)
 
-    def read(reply: Any) -> tuple[BreakerView, ...]:
-        _, rows = reply
-        return tuple(_view(*row) for row in rows)
-
-    return paged("breakers/get", 0, subjects, read)
+    return paged("breakers/get", 0, subjects, lambda reply: tuple(starmap(_view, reply[1])))
 
 
-def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:
+def _view(subject: str, known: int, state: str, forced: str, *rest: Any) -> BreakerView:
     wait_ms, since, opened, window, totals, good, tried, own, thresholds, set_by, reason = rest
     calls, failures = (count_or_zero(count) for count in window)
     all_calls, all_failures, refused = (count_or_zero(count) for count in totals)
     return BreakerView(
-        subject=subject.decode(errors="replace"),
+        subject=subject,
         known=known == 1,
-        state=state.decode(errors="replace"),
-        forced=forced.decode(errors="replace"),
+        state=state,
+        forced=forced,
         wait_ms=wait_ms,
         since_ms=count_or_zero(since),
         opened=count_or_zero(opened),
@@ -211,8 +197,8 @@ def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -
         probes_running=tried,
         has_own_thresholds=own == 1,
         thresholds=read_thresholds(thresholds),
-        set_by=set_by.decode(errors="replace"),
-        reason=reason.decode(errors="replace"),
+        set_by=set_by,
+        reason=reason,
     )
 
 

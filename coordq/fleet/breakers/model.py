@@ -106,7 +106,7 @@ def make_thresholds(**options: Any) -> Thresholds:
     return Thresholds(**options | durations)
 
 
-def read_thresholds(text: bytes) -> Thresholds:
+def read_thresholds(text: str) -> Thresholds:
     """Parses stored thresholds. Returns the defaults if the string is malformed."""
     try:
         failures, rate, min_calls, window, recovery, probes = map(float, text.split())
@@ -118,7 +118,7 @@ def read_thresholds(text: bytes) -> Thresholds:
             recovery=recovery / 1000,
             probes=int(probes),
         )
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return Thresholds()
 
 

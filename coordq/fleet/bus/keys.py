@@ -68,7 +68,7 @@ def full_channels(root: str) -> str:
 
 
 def dead_letters(root: str) -> str:
-    """The capped STREAM of dead letters. See lua/bus/lib/dead_letter_message.lua."""
+    """The STREAM of dead letters. See lua/bus/lib/dead_letter_message.lua."""
     return f"{root}bus:dead"
 
 

@@ -27,15 +27,12 @@ from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import TRACEPARENT, check_name
 from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
-from coordq.errors import (
-    invalid_message,
-    invalid_time,
-    too_large,
-)
+from coordq.errors import invalid_message, invalid_time, too_large
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
 from coordq.work.handlers.message_body import invalid_body, plain_body
 from coordq.work.tasks.options.model import current_tenant
+from coordq.work.values.value_details import WHOLE, describe
 
 TEXT_MAX: Final = 200
 """The maximum length of a string in the envelope, such as the sender."""
@@ -131,6 +128,8 @@ class Message(NamedTuple):
     message that it is handling, and the ID then contains an earlier time. Use `sent_ms`, which is
     right in both cases.
     """
+    details: str = ""
+    """The time zones and unset fields of the body's models. See `values/value_details.py`."""
 
     @property
     def topic(self) -> str:
@@ -165,7 +164,7 @@ class Message(NamedTuple):
         """Returns the fields as plain JSON, omitting internal fields."""
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via", "repliers"),
-            *("other_readings", "trace_headers", "audience", "published_ms"),
+            *("other_readings", "trace_headers", "audience", "published_ms", "details"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -210,8 +209,12 @@ class EnvelopeTemplate(NamedTuple):
 
     def encode_message(self, channel: str, body: Any, id_: str) -> OutgoingMessage:
         """Encodes a message for an already validated channel. Raises the same errors as `dump`."""
-        header = b'{"i":"%b"%b}' % (id_.encode(), self.rest)
-        text = dump(body, compress=self.compress)
+        plain = plain_body(body)
+        text = _dump_plain(plain, compress=self.compress)
+        rest = self.rest
+        if plain is not body:
+            rest += _encode_fields({"details": describe({WHOLE: body})})
+        header = b'{"i":"%b"%b}' % (id_.encode(), rest)
         return OutgoingMessage(
             id_, channel, self.lane, header, text, self.expires_ms, self.audience
         )
@@ -371,6 +374,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
     "tenant": ("e", check_name),
     "published_ms": ("m", _check_time),
+    "details": ("d", partial(_check_text, longest=4 * BODY_MAX)),
 }
 """Maps each message field to its key in the stored envelope and its validator."""
 _FIELDS: Final = {"i": ("id", str)} | {
@@ -427,7 +431,10 @@ def read_message(
 
 def dump(body: Any, *, compress: bool = False) -> bytes:
     """Returns `body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
-    body = plain_body(body)
+    return _dump_plain(plain_body(body), compress=compress)
+
+
+def _dump_plain(body: Any, *, compress: bool) -> bytes:
     try:
         text = to_json(body)
         if len(text) > DIGITS_MAX and has_long_number(text):

@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 from uuid import uuid4
 
@@ -23,7 +24,7 @@ from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
-from coordq.fleet.bus.calls.queries import ChannelLag, ChannelView, GroupView
+from coordq.fleet.bus.calls.queries import ChannelView, GroupView
 from coordq.fleet.bus.channel import check_group, mailbox, shard_of_channel
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import (
@@ -46,8 +47,7 @@ _FIRST_CHANNEL: Final = f"{BUS_CLEANUP.CHANNELS}0"
 
 async def add_group(engine: AsyncEngine, group: ConsumerGroup, *, only_new: bool = False) -> None:
     """Creates or changes a consumer group on all shards."""
-    for shard in range(engine.shards):
-        await engine.run(consumer_group.subscribe(shard, group, only_new=only_new))
+    await engine.run_on_shards(consumer_group.subscribe, group, only_new=only_new)
 
 
 async def add_session_mailbox(engine: AsyncEngine, name: str) -> None:
@@ -57,8 +57,7 @@ async def add_session_mailbox(engine: AsyncEngine, name: str) -> None:
     used it.
     """
     group = ConsumerGroup(mailbox(name))
-    for shard in range(engine.shards):
-        await engine.run(consumer_group.subscribe(shard, group, only_new=True, for_session=True))
+    await engine.run_on_shards(consumer_group.subscribe, group, only_new=True, for_session=True)
 
 
 async def delete_group(engine: AsyncEngine, name: str) -> None:
@@ -67,10 +66,7 @@ async def delete_group(engine: AsyncEngine, name: str) -> None:
     Raises NotFound (group-not-found).
     """
     check_group(name)
-    existed = False
-    for shard in range(engine.shards):
-        existed |= await engine.run(consumer_group.unsubscribe(shard, name))
-    if not existed:
+    if not any(await engine.run_on_shards(consumer_group.unsubscribe, name)):
         raise _unknown(name)
     await detach_removed_groups(engine)
 
@@ -111,10 +107,7 @@ async def with_lags(
 
     If `name` is given, only that group's lag is read.
     """
-    lags: list[ChannelLag] = []
-    for shard in range(engine.shards):
-        lags += await engine.run(queries.get_group_lags(shard, name))
-    return queries.add_lags(views, lags)
+    return queries.add_lags(views, chain(*await engine.run_on_shards(queries.get_group_lags, name)))
 
 
 async def full_channels(engine: AsyncEngine) -> list[ChannelView]:
@@ -248,7 +241,7 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
         return False
     try:
         return await engine.run(find_channel_cycle(message.channel, channel))
-    except (Refused, RedisUnreachable):
+    except Refused, RedisUnreachable:
         return False  # The check is best effort, so assume that there is no deadlock.
 
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from pydantic_core import PydanticSerializationError, to_json
+
 from coordq.base.content_hash import NonceOwner
 from coordq.base.handler_state import current_claims
 from coordq.base.ids import child_id, is_id, new_id
@@ -89,6 +91,28 @@ def new_message(
     return _template(fields, name).encode_message(
         name, body, message_id or new_message_id(name, shards)
     )
+
+
+def describe_message(item: Any, shared: dict[str, Any] | None = None) -> tuple[str, bytes] | None:
+    """Describes a message for `repeats.outgoing`, unless the user has given it an ID or a key.
+
+    `shared` has the envelope fields that the call has given for all of its items.
+    """
+    match item:
+        case (channel, body):
+            envelope = shared or {}
+        case (channel, body, dict(own)):
+            envelope = (shared or {}) | own
+        case _:
+            return None  # The publish rejects it.
+    once = envelope.get("once")
+    if once.has_key if isinstance(once, NonceOwner) else envelope.get("id"):
+        return None
+    content = body, *map(envelope.get, ("kind", "schema", "tenant"))
+    try:
+        return f"message to {channel!r}", to_json(content)
+    except PydanticSerializationError:
+        return None  # The publish fails with a better message.
 
 
 def new_messages(
@@ -197,9 +221,7 @@ class PublishCalls(BatchCalls[tuple[OutgoingMessage, str], PublishReply]):
     def one(self, item: tuple[OutgoingMessage, str]) -> Call[PublishReply]:
         """Publishes one message."""
         call = self.many([item])
-        return Call(
-            call.script, call.shard, call.args, lambda reply: call.read(reply)[0], paged=True
-        )
+        return call.with_reader(lambda reply: call.read(reply)[0])
 
     def many(self, items: Sequence[tuple[OutgoingMessage, str]]) -> Call[list[PublishReply]]:
         """Publishes messages in order."""

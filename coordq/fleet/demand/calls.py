@@ -40,8 +40,8 @@ def read_ready_lists(
     return Call("demand/read_ready_lists", shard, tuple(args), read)
 
 
-def _read_needs(limiters: bytes, cost: bytes, holds_permits: int, has_paid: int) -> LimitNeeds:
-    names = frozenset(limiters.decode(errors="replace").split(" "))
+def _read_needs(limiters: str, cost: str, holds_permits: int, has_paid: int) -> LimitNeeds:
+    names = frozenset(limiters.split(" "))
     return LimitNeeds(names, float(cost), bool(holds_permits), bool(has_paid))
 
 

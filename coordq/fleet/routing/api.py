@@ -74,6 +74,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
             InvalidArguments: The text is not valid.
             PayloadTooLarge: The value is too large.
             InvalidOption: An argument is not valid.
+            InvalidSetting: No embedder was chosen, and the semantic one cannot be loaded.
             CoordqError: The embedder has failed (`invalid-embedding`).
             RedisUnreachable: Redis cannot be reached.
         """
@@ -102,7 +103,8 @@ class AsyncRoutingAPI(AsyncAPIBase):
 
     async def cache_stats(self) -> RouteCacheStats:
         """Returns the route cache's hit and error counts since the last `configure`."""
-        return self.context.router.current.report()
+        router = await run_in_thread(lambda: self.context.router.current)  # It may load a model.
+        return router.report()
 
     async def load_balancer(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
@@ -35,7 +35,7 @@ class Route:
     """The minimum similarity for this route, from -1 to 1. None uses the router's threshold."""
 
 
-Routes: TypeAlias = Mapping[str, "Route | Iterable[str] | Mapping[str, Any]"]
+type Routes = Mapping[str, Route | Iterable[str] | Mapping[str, Any]]
 """Maps route names to phrases, to `{"texts": [...], "threshold": 0.4}`, or to a `Route`."""
 
 
@@ -122,8 +122,8 @@ def _invalid(name: str, problem: str) -> InvalidInput:
     return InvalidInput(f"{place}{problem}.", code="invalid-routes", route=name)
 
 
-Rule: TypeAlias = Literal["phrase", "nearest", "fallback", "none"]
-Cached: TypeAlias = Literal["no", "exact", "similar"]
+type Rule = Literal["phrase", "nearest", "fallback", "none"]
+type Cached = Literal["no", "exact", "similar"]
 
 _REASONS: Final = {
     "phrase": "the text is one of its phrases",

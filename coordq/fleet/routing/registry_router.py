@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLock
@@ -43,7 +43,16 @@ class RegistryRouter:
         """
         self._includes_agents = True
         self._declared: Mapping[str, Route] = {}
-        self.current = SemanticRouter()
+        self._current: SemanticRouter | None = None
+
+    @property
+    def current(self) -> SemanticRouter:
+        """The router. Without an earlier `configure`, the first use loads the default embedder."""
+        if self._current is None:
+            with self._configuring:
+                if self._current is None:
+                    self._replace_router()
+        return cast("SemanticRouter", self._current)
 
     def configure(self, **changes: Any) -> None:
         """Changes some options, and keeps the others. Changes nothing if one is invalid."""
@@ -67,7 +76,7 @@ class RegistryRouter:
             declared, embedder=embedder, threshold=threshold, fallback=fallback, caching=cache
         )
         with self._lock:
-            self.current = router
+            self._current = router
             self._declared = declared
             self._includes_agents = agents is None or agents
             self._updated_s = float("-inf")
@@ -111,8 +120,9 @@ class RegistryRouter:
             read_s = self.directory.read_s
             views = self.directory.find(AgentQuery(states=frozenset(ALL_STATES)))
             reachable = {view.name: view.version for view in views if _is_reachable(view)}
+            router = self.current
             with self._lock:
-                router = self.current
+                router = self._current or router
                 declared = self._declared
                 indexed_state = self._indexed_state
             registry_state = (self.directory.revision, reachable)
@@ -122,7 +132,7 @@ class RegistryRouter:
                 router.update({**routes, **declared}, router.version + 1)
             with self._lock:
                 # Record the refresh, unless `configure` has replaced the router in the meantime.
-                if router is self.current:
+                if router is self._current:
                     self._indexed_state = registry_state
                     self._updated_s = monotonic()
                     self._read_s = read_s

@@ -89,9 +89,10 @@ class SemanticRouter:
 
     Args:
         routes: Example texts by the name of their route; see `update`.
-        embedder: "lexical" (the default, which compares words and parts of words, not meaning),
-            "semantic" or the name of a fastembed model (with coordq[semantic]), an object with
-            `name`, `threshold` and `embed(texts)`, or a function of a list of texts.
+        embedder: "semantic" or the name of a fastembed model (with coordq[semantic]), "lexical"
+            (which compares words and parts of words, not meaning), an object with `name`,
+            `threshold` and `embed(texts)`, or a function of a list of texts. Defaults to
+            COORDQ_ROUTING_EMBEDDER, or else to "semantic".
         threshold: The similarity that a route needs, from -1 to 1. By default it is the embedder's
             threshold, raised slightly if there are more than 25 routes.
         fallback: The route for texts that match no route. It need not be in `routes`.

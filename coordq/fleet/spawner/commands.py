@@ -92,8 +92,10 @@ class CommandHandler:
 
     async def _do(self, message: Message, report: ReportProgress) -> str:
         """Runs the operation that a command names, and returns the text of its answer."""
-        if message.get("do") == "scale":
-            await self._update_groups()
+        # Read how busy each worker is, since the spawner does not poll groups of fixed size.
+        if message.get("do") == "scale" and (stats := await self.redis.read_stats()):
+            for group in self.groups.values():
+                group.update(stats)
         if self._closed and message.get("do") != "down":
             raise Conflict("The fleet is shutting down.")
         match message.get("do"):
@@ -109,15 +111,6 @@ class CommandHandler:
         raise InvalidOption("Unknown command: use scale, restart, drain or down.")
 
     # -- Operations on worker groups ---------------------------------------------------------------
-
-    async def _update_groups(self) -> None:
-        """Reads from Redis how busy each worker is.
-
-        Commands need this because the spawner does not regularly poll groups of fixed size.
-        """
-        if stats := await self.redis.read_stats():
-            for group in self.groups.values():
-                group.update(stats)
 
     def _chosen(self, name: str) -> list[WorkerGroup]:
         """Returns the named group, or all groups for "". Raises NotFound (fleet-not-found)."""

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 
 from coordq.base.settings import get as get_setting
-from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.async_engine import open_async_engine
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
@@ -44,25 +44,21 @@ async def _store(
         # Publish under the name "spawner". No worker has that name, so the catalog lists the tasks
         # without claiming that a worker is running them.
         await CatalogPublisher(engine, "spawner", agents, queues).store()
-        await _subscribe(engine, agents)
+        # Create the listeners' consumer groups, so that messages are kept until a worker starts.
+        listeners = [listener for agent in agents for listener in agent.listeners.values()]
+        shared = [listener for listener in listeners if not listener.fanout]
+        for version in ListenerGroups(engine, shared, process="spawner").versions:
+            for shard in range(engine.shards):
+                # Joining creates the consumer group. Leave again at once, since the spawner
+                # consumes nothing. The group stays in Redis.
+                await engine.run(register_listeners(shard, "spawner", version, "join"))
+                await engine.run(register_listeners(shard, "spawner", version, "leave"))
         late_options = LateOptions(engine, declarations_of(agents))
         for shard in range(engine.shards):
             await late_options.apply(shard)
         registrar = ScheduleRegistrar(engine, worker="")
         registrar.update(LoadedCode(declared_schedules(agents), task_modules(agents)))
         await registrar.check()
-
-
-async def _subscribe(engine: AsyncEngine, agents: Sequence[Agent]) -> None:
-    """Creates the listeners' consumer groups, so that messages are kept until a worker starts."""
-    listeners = [listener for agent in agents for listener in agent.listeners.values()]
-    shared = [listener for listener in listeners if not listener.fanout]
-    for version in ListenerGroups(engine, shared, process="spawner").versions:
-        for shard in range(engine.shards):
-            # Joining creates the consumer group. Leave again at once, since the spawner consumes
-            # nothing. The group stays in Redis.
-            await engine.run(register_listeners(shard, "spawner", version, "join"))
-            await engine.run(register_listeners(shard, "spawner", version, "leave"))
 
 
 def _passive_listeners(agents: Sequence[Agent]) -> list[str]:

@@ -10,40 +10,41 @@
     min = 1
     max = 8                            # or workers = 4
 
-All values are checked before any process starts. An error names the file, the key and what to
-write.
+The keys that become options of a process come from the tables in `WorkerSettings` and
+`SupervisorSettings`. All values are checked before any process starts. An error names the file, the
+key and what to write.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final, Self, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Self, get_args
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model, model_validator
 from pydantic_core import ErrorDetails
 
 from coordq.base.addresses import parse_bind, parse_member_address, parse_seeds
 from coordq.base.file_reader import parse, read_text, unknown_key
 from coordq.errors import InvalidInput
 from coordq.fleet.spawner.fleet_file_fields import (
-    DAY_S,
     AgentNames,
     Environment,
     FilledText,
     Flag,
-    Name,
+    FleetName,
     Namespace,
-    Pairs,
-    Queues,
     Targets,
-    Text,
+    ZoneName,
     check_short_name,
-    choice,
     duration,
     number,
+    validator_of,
     whole,
 )
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.process.settings import DAY_S, options_of
+from coordq.work.worker.settings import LEASE_BEATS_MIN, WorkerSettings
 
 WORKERS_MAX: Final = 256
 """The maximum number of workers in one group on one machine."""
@@ -51,11 +52,6 @@ SUPERVISOR: Final = "supervisor"
 """The group name that is reserved for the supervisor."""
 SHOWN_MAX: Final = 60
 """How many characters of an invalid value an error message shows."""
-LEASE_BEATS: Final = 3
-"""The minimum length of a lease, in heartbeat intervals.
-
-This keeps a single lost heartbeat from letting the lease expire.
-"""
 JUDGES_MIN: Final = 4
 _KEYS_OF_JUDGES: Final = frozenset(
     {"targets", "judges", "judge_key", "concurrency", "start_timeout", "environment", "restart"}
@@ -70,22 +66,38 @@ class Table(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class LimitsConfig(Table):
-    """Limits of a worker; 0 means no limit."""
+def _table_of(settings: type[Any]) -> type[Table]:
+    """Returns a model with the keys of a class of settings. A key with a dot is in a subtable."""
+    tables: dict[str, dict[str, Any]] = {"": {}}
+    for option in options_of(settings):
+        if option.key:
+            table, _, key = option.key.rpartition(".")
+            checked_type = Annotated[Any, validator_of(option)]
+            tables.setdefault(table, {})[key] = (checked_type, option.default)
+    fields = tables.pop("")
+    for table, its_fields in tables.items():
+        model = create_model(table, __base__=Table, **its_fields)
+        fields[table] = (model, model())
+    return create_model(settings.__name__, __base__=Table, **fields)
 
-    max_rss: Annotated[float, number(0, 2**40)] = 0.0
-    """The memory limit in megabytes. A child process that exceeds it is replaced."""
-    max_tasks_per_child: Annotated[int, whole(0, 2**53)] = 0
-    """A child process is replaced after this many tasks."""
-    drain_timeout: Annotated[float, duration(0, DAY_S)] = 30.0
-    """How long a worker that was asked to stop waits for running tasks."""
+
+def given_settings(config: Table, settings: type[Any]) -> dict[str, Any]:
+    """Returns the settings that a table of the file sets, by the names of their fields."""
+    given = {}
+    for option in options_of(settings):
+        subtable, _, key = option.key.rpartition(".")
+        table = getattr(config, subtable) if subtable else config
+        if key in table.model_fields_set:
+            given[option.name] = getattr(table, key)
+    return given
 
 
-class StallConfig(Table):
-    """What happens to a child process whose event loop is blocked."""
-
-    after: Annotated[float, duration(0.5, DAY_S)] = 10.0
-    policy: Annotated[str, choice("report", "kill")] = "report"
+if TYPE_CHECKING:  # A type checker cannot follow a base class that is computed.
+    WorkerKeys = Table
+    SupervisorKeys = Table
+else:
+    WorkerKeys = _table_of(WorkerSettings)
+    SupervisorKeys = _table_of(SupervisorSettings)
 
 
 class RestartConfig(Table):
@@ -149,40 +161,22 @@ class AutoscaleConfig(Table):
     """How long a worker must have been unnecessary before the group shrinks."""
 
 
-class GroupConfig(Table):
+class GroupConfig(WorkerKeys):
     """The settings of a process group: identical workers, or one process that runs judges."""
 
     targets: Targets
     """Files, folders or modules with tasks, as for `coordq worker`."""
-    queues: Queues = ()
-    """The queues to serve, either in priority order or with weights (`name:weight`).
-
-    By default, the workers alternate between the queues of all their declared tasks.
-    """
     workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
     """A fixed size; None when the group scales between `min` and `max`."""
     min: Annotated[int, whole(0, WORKERS_MAX)] | None = None
     max: Annotated[int, whole(1, WORKERS_MAX)] | None = None
-    processes: Annotated[int, whole(1, 256)] = 1
-    concurrency: Annotated[int, whole(1, 4096)] = 16
-    threads: Annotated[int, whole(0, 4096)] = 0
-    max_cached_runs: Annotated[int, whole(0, 10_000)] | None = None
-    preload: Flag = False
-    zone: Name | None = None
-    labels: Pairs = Field(default_factory=dict)
-    heartbeat_interval: Annotated[float, duration(0.05, 3600)] = 2.0
-    lease: Annotated[float, duration(0.15, DAY_S)] | None = None
-    """The lease duration. By default, `coordq worker` derives it from the heartbeat interval."""
+    zone: ZoneName | None = None
     start_timeout: Annotated[float, duration(1, 3600)] = 60.0
     """How long a worker may take to become ready.
 
     A rolling restart aborts if a worker takes longer.
     """
-    health_port: Annotated[int, whole(0, 65_535)] | None = None
-    health_host: Text | None = None
     environment: Environment = Field(default_factory=dict)
-    limits: LimitsConfig = Field(default_factory=LimitsConfig)
-    stall: StallConfig = Field(default_factory=StallConfig)
     restart: RestartConfig = Field(default_factory=RestartConfig)
     autoscale: AutoscaleConfig = Field(default_factory=AutoscaleConfig)
     judges: AgentNames | None = None
@@ -220,15 +214,23 @@ class GroupConfig(Table):
             raise ValueError(
                 f"min = {self.min_workers} is above max = {self.max}: write min <= max"
             )
-        if self.lease is not None and self.lease < LEASE_BEATS * self.heartbeat_interval:
-            low = LEASE_BEATS * self.heartbeat_interval
-            raise ValueError(f"lease is shorter than three heartbeats: write {low:g}s or more")
-        if self.health_port:
+        worker = self.worker
+        shortest_lease_s = LEASE_BEATS_MIN * worker.beat_s
+        if worker.lease_s < shortest_lease_s:
+            raise ValueError(
+                f"lease is shorter than three heartbeats: write {shortest_lease_s:g}s or more"
+            )
+        if worker.health_port:
             raise ValueError(
                 "each worker needs a port of its own: write health_port = 0, and let Prometheus "
                 "find the ports at /targets of the supervisor"
             )
         return self
+
+    @property
+    def worker(self) -> WorkerSettings:
+        """The settings of the group's workers."""
+        return WorkerSettings(self.targets, **given_settings(self, WorkerSettings))
 
     @property
     def autoscales(self) -> bool:
@@ -243,19 +245,11 @@ class GroupConfig(Table):
         return 1 if self.min is None else self.min
 
 
-class SupervisorConfig(Table):
+class SupervisorConfig(SupervisorKeys):
     """The supervisor that runs beside the groups."""
 
     enabled: Flag = True
-    zone: Name | None = None
-    lease: Annotated[float, duration(0.2, 300)] | None = None
-    on_minority: Annotated[str, choice("auto", "read-only", "continue")] | None = None
-    audit_every: Annotated[float, duration(0.1, DAY_S)] | None = None
-    dead_retention: Annotated[float, duration(0, 3650 * DAY_S)] | None = None
-    event_retention: Annotated[float, duration(0, 3650 * DAY_S)] | None = None
-    stuck_after: Annotated[float, duration(0.1, 365 * DAY_S)] | None = None
-    health_port: Annotated[int, whole(0, 65_535)] | None = None
-    health_host: Text | None = None
+    zone: ZoneName | None = None
     environment: Environment = Field(default_factory=dict)
     restart: RestartConfig = Field(default_factory=RestartConfig)
 
@@ -287,12 +281,12 @@ class GossipConfig(Table):
 class FleetFile(Table):
     """The content of a fleet file."""
 
-    name: Name | None = None
+    name: FleetName | None = None
     """Name of this fleet in commands; by default the host name."""
     url: FilledText | None = None
     consensus: FilledText | None = None
     namespace: Namespace | None = None
-    zone: Name | None = None
+    zone: ZoneName | None = None
     """The default zone of all groups."""
     environment: Environment = Field(default_factory=dict)
     supervisor: SupervisorConfig | None = None

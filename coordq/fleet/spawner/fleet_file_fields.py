@@ -16,8 +16,9 @@ from coordq.base.names import check_name, invalid_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
+from coordq.work.process.settings import ProcessOption, Seconds
+from coordq.work.worker.settings import WeightedQueues
 
-DAY_S: Final = 86_400.0
 NAME_MAX: Final = 40
 """The maximum length of a fleet, group or zone name.
 
@@ -41,7 +42,7 @@ def check_short_name(kind: str, text: object) -> str:
     return name
 
 
-def whole(low: int, high: int) -> PlainValidator:
+def whole(low: float, high: float) -> PlainValidator:
     """Returns a validator for a whole number in a range."""
 
     def read(value: Any) -> int:
@@ -113,7 +114,7 @@ def _targets(value: Any) -> tuple[str, ...]:
     return tuple(items)
 
 
-def _queues(value: Any) -> tuple[tuple[str, int | None], ...]:
+def _queues(value: Any) -> WeightedQueues:
     expected = 'write a list of queues, each perhaps with a weight, such as ["mail:3", "default"]'
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list) or not all(isinstance(item, str) for item in items):
@@ -172,13 +173,22 @@ def _filled(text: str, info: ValidationInfo) -> str:
         raise ValueError(f"${{{name}}}: there is no such variable here; set {name}") from error
 
 
+def validator_of(option: ProcessOption) -> PlainValidator:
+    """Returns the validator for an option of a worker or a supervisor."""
+    if option.choices:
+        return choice(*option.choices)
+    if option.range:
+        in_range = {Seconds: duration, float: number}.get(option.type, whole)
+        return in_range(*option.range)
+    readers = {bool: _flag, str: _text, WeightedQueues: _queues, dict[str, str]: _pairs}
+    return PlainValidator(readers[option.type])
+
+
 Flag = Annotated[bool, PlainValidator(_flag)]
-Text = Annotated[str, PlainValidator(_text)]
 FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(value), info))]
-Name = Annotated[str, PlainValidator(lambda value: check_short_name("name", value))]
+FleetName = Annotated[str, PlainValidator(lambda value: check_short_name("fleet", value))]
+ZoneName = Annotated[str, PlainValidator(lambda value: check_short_name("zone", value))]
 Namespace = Annotated[str, PlainValidator(lambda value: check_name("namespace", value))]
 AgentNames = Annotated[tuple[str, ...], PlainValidator(_agent_names)]
 Targets = Annotated[tuple[str, ...], PlainValidator(_targets)]
-Queues = Annotated[tuple[tuple[str, int | None], ...], PlainValidator(_queues)]
-Pairs = Annotated[dict[str, str], PlainValidator(_pairs)]
 Environment = Annotated[dict[str, str], PlainValidator(_environment)]

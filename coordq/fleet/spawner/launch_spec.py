@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from coordq.base import settings
 from coordq.fleet.spawner.autoscaler import ScalingRule
@@ -16,10 +17,13 @@ from coordq.fleet.spawner.fleet_file import (
     GroupConfig,
     RestartConfig,
     SupervisorConfig,
+    given_settings,
 )
 from coordq.fleet.spawner.release_links import through_links
+from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.process.logs import Format
-from coordq.work.worker.settings import format_queues
+from coordq.work.process.settings import options_of
+from coordq.work.worker.settings import WorkerSettings, format_queues
 
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor's drain timeout. It is short because a supervisor has no tasks to finish."""
@@ -32,6 +36,7 @@ SUPERVISOR_START_S: Final = 60.0
 _OPTION_PREFIXES: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of environment variables that set CLI options. Spawned processes do not inherit them."""
 _PATH_VARIABLES: Final = {"PATH", "PYTHONPATH", "VIRTUAL_ENV"}
+_RELIED_ON: Final = ("processes", "concurrency", "drain_timeout_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,93 +120,50 @@ def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
 def _group_spec(
     name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings
 ) -> LaunchSpec:
+    worker = group.worker
+    environment = _environment(shared, fleet.environment, group.environment)
     if group.runs_judges:
-        return _judges_spec(name, group, fleet, shared)
-    options = [
-        *_flag("processes", group.processes),
-        *_flag("concurrency", group.concurrency),
-        *_flag("threads", group.threads),
-        *_flag("max-cached-runs", group.max_cached_runs),
-        *(["--preload"] if group.preload else []),
-        *_flag("queues", format_queues(group.queues)),
-        *_flag("zone", group.zone or fleet.zone),
-        *_gossip_flags(fleet),
-        *_flag("heartbeat-interval", group.heartbeat_interval),
-        *_flag("lease", group.lease),
-        *_flag("max-tasks-per-child", group.limits.max_tasks_per_child),
-        *_flag("max-rss", group.limits.max_rss),
-        *_flag("drain-timeout", group.limits.drain_timeout),
-        *_flag("stall-after", group.stall.after),
-        *_flag("stall-policy", group.stall.policy),
-        *_flag("health-port", group.health_port),
-        *_flag("health-host", group.health_host),
-        *(word for key, value in group.labels.items() for word in _flag("label", f"{key}={value}")),
-    ]
+        words = ["judges", "dev" if group.judges else "run"]
+        words += [word for judge in group.judges or () for word in ("--judge", judge)]
+        words += ["--key", group.judge_key] if group.judge_key else []
+        words += ["--concurrency", str(worker.concurrency)]
+        # The group's variables override all others, so that a judge can connect as its own Redis
+        # user.
+        environment |= group.environment
+    else:
+        # Pass the settings that the spawner relies on even if the file leaves them out, so that no
+        # environment variable can change them.
+        values = {field: getattr(worker, field) for field in _RELIED_ON}
+        values |= given_settings(group, WorkerSettings) | _place(group.zone, fleet)
+        words = ["worker", *_flags(WorkerSettings, values)]
     return LaunchSpec(
         group=name,
         name=f"{shared.fleet}.{name}",
-        command=_command("worker", options, shared),
+        command=_command(words, shared),
         command_tail=("--", *group.targets),
-        environment=_environment(shared, fleet.environment, group.environment),
+        environment=environment,
         folder=shared.folder,
         first_folder=shared.folder.resolve(),
         size=group.min_workers,
         restart_policy=group.restart,
-        drain_s=group.limits.drain_timeout,
+        drain_s=JUDGE_END_S if group.runs_judges else worker.drain_timeout_s,
         start_s=group.start_timeout,
+        is_judge=group.runs_judges,
+        exclusive=group.runs_judges,
         scaling_rule=_scaling_rule(group),
-        queues=tuple(queue for queue, _ in group.queues),
-        processes=group.processes,
-    )
-
-
-def _judges_spec(
-    name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings
-) -> LaunchSpec:
-    options = [
-        "dev" if group.judges else "run",
-        *(word for judge in group.judges or () for word in _flag("judge", judge)),
-        *_flag("key", group.judge_key),
-        *_flag("concurrency", group.concurrency),
-    ]
-    return LaunchSpec(
-        group=name,
-        name=f"{shared.fleet}.{name}",
-        command=_command("judges", options, shared),
-        command_tail=("--", *group.targets),
-        # The group's variables override all others, so that a judge can connect as its own Redis
-        # user.
-        environment=_environment(shared, fleet.environment) | group.environment,
-        folder=shared.folder,
-        first_folder=shared.folder.resolve(),
-        size=1,
-        restart_policy=group.restart,
-        drain_s=JUDGE_END_S,
-        start_s=group.start_timeout,
-        is_judge=True,
-        exclusive=True,
+        queues=tuple(queue for queue, _ in worker.queues),
+        processes=worker.processes,
     )
 
 
 def _supervisor_spec(
     config: SupervisorConfig, fleet: FleetFile, shared: FleetSettings
 ) -> LaunchSpec:
-    options = [
-        *_flag("zone", config.zone or fleet.zone),
-        *_flag("leader-lease", config.lease),
-        *_flag("on-minority", config.on_minority),
-        *_flag("audit-every", config.audit_every),
-        *_flag("dead-retention", config.dead_retention),
-        *_flag("event-retention", config.event_retention),
-        *_flag("stuck-after", config.stuck_after),
-        *_gossip_flags(fleet),
-        *_flag("health-port", config.health_port),
-        *_flag("health-host", config.health_host),
-    ]
+    values = given_settings(config, SupervisorSettings) | _place(config.zone, fleet)
     return LaunchSpec(
         group=SUPERVISOR,
         name=f"{shared.fleet}.{SUPERVISOR}",
-        command=_command("supervisor", options, shared),
+        command=_command(["supervisor", *_flags(SupervisorSettings, values)], shared),
         command_tail=(),
         environment=_environment(shared, fleet.environment, config.environment),
         folder=shared.folder,
@@ -211,32 +173,43 @@ def _supervisor_spec(
         drain_s=SUPERVISOR_END_S,
         start_s=SUPERVISOR_START_S,
         is_supervisor=True,
-        exclusive=bool(config.health_port),
+        exclusive=bool(values.get("health_port")),
     )
 
 
-def _gossip_flags(fleet: FleetFile) -> tuple[str, ...]:
-    if fleet.gossip is None:
-        return ()
-    return (
-        *_flag("gossip", fleet.gossip.bind),
-        *_flag("gossip-advertise", fleet.gossip.advertise),
-        *_flag("gossip-seeds", fleet.gossip.seeds),
-    )
+def _place(zone: str | None, fleet: FleetFile) -> dict[str, Any]:
+    """Returns the settings for the zone and for gossip, which the whole file may set."""
+    values = {"zone": zone or fleet.zone}
+    if fleet.gossip is not None:
+        values["gossip"] = fleet.gossip.bind
+        values["gossip_advertise"] = fleet.gossip.advertise
+        values["gossip_seeds"] = fleet.gossip.seeds
+    return values
 
 
-def _flag(name: str, value: float | str | None) -> tuple[str, ...]:
-    """Returns the command-line arguments for an option, or nothing if it is not set."""
-    if value is None or value == "":
-        return ()
-    text = value if isinstance(value, str) else f"{value:.15g}"
-    return f"--{name}", text
+def _flags(table: type[Any], values: dict[str, Any]) -> Iterator[str]:
+    """Yields the command-line arguments for `values`, which are fields of the class `table`."""
+    for option in options_of(table):
+        match values.get(option.name):
+            case None | False | "" | ():
+                pass
+            case True:
+                yield option.long_flag
+            case dict() as labels:
+                for name, value in labels.items():
+                    yield from (option.long_flag, f"{name}={value}")
+            case tuple() as queues:
+                yield from (option.long_flag, format_queues(queues))
+            case float() as number:
+                yield from (option.long_flag, f"{number:.15g}")
+            case value:
+                yield from (option.long_flag, str(value))
 
 
-def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
+def _command(words: list[str], shared: FleetSettings) -> tuple[str, ...]:
     logs = ("--log-format", shared.log_format, "--log-level", shared.log_level)
     python = through_links(sys.executable, shared.folder)
-    return (python, "-P", "-m", "coordq", subcommand, *options, *logs)
+    return (python, "-P", "-m", "coordq", *words, *logs)
 
 
 def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str, str]:
@@ -273,5 +246,5 @@ def _scaling_rule(group: GroupConfig) -> ScalingRule | None:
         scale_up_age_s=config.scale_up_age,
         utilisation=config.utilisation,
         cooldown_s=config.cooldown,
-        slots=group.processes * group.concurrency,
+        slots=group.worker.slots,
     )

@@ -1,29 +1,24 @@
 """A worker or supervisor process that the spawner has started, with its child processes.
 
-Each such process tree runs in its own POSIX session. Its output is copied to the spawner's stderr,
-and each line is marked with its origin.
+Each such process tree runs in its own POSIX session. `log_relay.py` passes on its output.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import re
 import signal
 import socket
 import subprocess
-import sys
 from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final
 
 from coordq.base import clock
-from coordq.base.json_fields import read_json
 from coordq.base.process_table import in_session, signal_session
-from coordq.base.terminal import printable_json, write_lines
 from coordq.engine.codes import END_NOTICE
 from coordq.fleet.spawner.launch_spec import LaunchSpec
+from coordq.fleet.spawner.log_relay import LogRelay
 from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
 from coordq.work.process.shutdown import STOP_S
@@ -39,12 +34,6 @@ KILLED_S: Final = 1.0
 LATE_S: Final = 5.0
 """The grace period after a process's exit deadline, before the process is killed."""
 POLL_S: Final = 0.02
-
-READ_MAX: Final = 65_536
-LINE_MAX: Final = 65_536
-"""Output lines longer than this many bytes are relayed in pieces."""
-_ERROR_LINE: Final = re.compile(r"[\d:]+ \w+ \S+ error: (.+)")
-"""Matches an error line from `TextFormatter`: `<time> <role> <process> error: <message>`."""
 
 
 class ProcessPhase(StrEnum):
@@ -253,74 +242,6 @@ def _two_way_pipe() -> tuple[int, int]:
     theirs, ours = (end.detach() for end in socket.socketpair())
     os.set_blocking(ours, False)
     return theirs, ours
-
-
-class LogRelay:
-    """Copies a process's output from a pipe to stderr. Takes ownership of the file descriptor."""
-
-    def __init__(self, fd: int, *, mark: str, form: Format) -> None:
-        self._fd = fd
-        self._mark = mark
-        self._form = form
-        self._incomplete = b""
-        self.last_error = ""
-        os.set_blocking(fd, False)
-        asyncio.get_running_loop().add_reader(fd, self._on_readable)
-
-    def _on_readable(self) -> None:
-        try:
-            if not self._read():
-                asyncio.get_running_loop().remove_reader(self._fd)
-        except BlockingIOError:
-            return  # A spurious wakeup.
-
-    def _read(self) -> bool:
-        """Relays the output that is available in the pipe.
-
-        Returns False when all writers have closed. Raises BlockingIOError.
-        """
-        chunk = os.read(self._fd, READ_MAX)
-        *lines, self._incomplete = (self._incomplete + chunk).split(b"\n")
-        if len(self._incomplete) > LINE_MAX:
-            lines = [*lines, self._incomplete]
-            self._incomplete = b""
-        if lines:
-            _write([self._marked(line) for line in lines])
-        return bool(chunk)
-
-    def _marked(self, line: bytes) -> str:
-        """Formats an output line for the spawner's log, and records it if it is an error.
-
-        With JSON logging, a plain line is wrapped in a JSON object.
-        """
-        text = line.decode(errors="backslashreplace")
-        if self._form == "text":
-            if error := _ERROR_LINE.match(text):
-                self.last_error = error[1]
-            return f"{self._mark} | {text}"
-        entry = {"worker": self._mark, "message": text}
-        if text.startswith("{"):
-            with suppress(ValueError, RecursionError):
-                entry = read_json(text)
-        if entry.get("level") == "error":
-            self.last_error = str(entry.get("message", ""))
-        return printable_json(json.dumps(entry, ensure_ascii=False))
-
-    def close(self) -> None:
-        """Relays any remaining output, and closes the pipe."""
-        asyncio.get_running_loop().remove_reader(self._fd)
-        with suppress(BlockingIOError):
-            while self._read():
-                pass
-        if self._incomplete:
-            _write([self._marked(self._incomplete)])
-        os.close(self._fd)
-
-
-def _write(lines: list[str]) -> None:
-    """Writes lines to stderr. Ignores errors, so that a closed stderr cannot stop the fleet."""
-    with suppress(OSError, ValueError):
-        write_lines(lines, sys.stderr)
 
 
 def _count_tasks(info: WorkerInfo) -> AgentCounts:

@@ -206,7 +206,12 @@ class WorkerGroup:
         was_resumed_too_late = process.was_resumed and code == 0
         has_crashed = not process.draining and not was_resumed_too_late
         if has_crashed:
-            self._on_crash(process, exit_text)
+            self.last_exit = exit_text
+            _log.warning("%s (pid %d) %s", process.shown, process.pid, exit_text)
+            # Schedule a restart, unless the process has already been replaced.
+            position = self.positions.get(process.number)
+            if position and not process.trial and self._current(process.number) is None:
+                self._schedule_restart(position, exit_text)
         else:
             _log.info("%s has ended", process.shown)
         if was_resumed_too_late and not process.draining:
@@ -214,14 +219,6 @@ class WorkerGroup:
         if code != 0 or has_crashed:
             self._redis.background.start(self._release_claims(process, exit_text, code))
         self._changes.notify()
-
-    def _on_crash(self, process: ManagedProcess, exit_text: str) -> None:
-        """Schedules a restart after a crash, unless the process has already been replaced."""
-        self.last_exit = exit_text
-        _log.warning("%s (pid %d) %s", process.shown, process.pid, exit_text)
-        position = self.positions.get(process.number)
-        if position and not process.trial and self._current(process.number) is None:
-            self._schedule_restart(position, exit_text)
 
     async def _release_claims(self, process: ManagedProcess, exit_text: str, code: int) -> None:
         """Releases the claims of an exited process, and records an event if it crashed."""
@@ -257,7 +254,14 @@ class WorkerGroup:
         position.deaths = [*policy.recent(position.deaths, now=now), now]
         wait_s = policy.wait_s(position.deaths, now=now, chance=random.random())
         if wait_s is None:
-            self._give_up(position, exit_text)
+            position.failure = exit_text
+            self.gave_up = True
+            window = format_duration(policy.window * 1000)
+            detail = f"worker {position.number}: ended {len(position.deaths)} times within {window}"
+            detail += f", the last one {exit_text}"
+            _log.error("%s gives up %s", self.name, detail)
+            self._redis.record_event(self.name, "restart-limit-reached", detail)
+            self._changes.notify()
             return
         position.restarts += 1
         self.restarts += 1
@@ -268,17 +272,6 @@ class WorkerGroup:
     def _restart(self, position: WorkerPosition) -> None:
         position.waiting = None
         self._fill()
-        self._changes.notify()
-
-    def _give_up(self, position: WorkerPosition, exit_text: str) -> None:
-        position.failure = exit_text
-        self.gave_up = True
-        window = format_duration(self.spec.restart_policy.window * 1000)
-        detail = f"worker {position.number}: ended {len(position.deaths)} times within {window}"
-        _log.error("%s gives up %s, the last one %s", self.name, detail, exit_text)
-        self._redis.record_event(
-            self.name, "restart-limit-reached", f"{detail}, the last one {exit_text}"
-        )
         self._changes.notify()
 
     # -- Tracking the state of the group's workers -------------------------------------------------

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.call import Argument, Call, NamedArguments, chunks, named_call
 
 LEADER_LEASE_MS: Final = 3000
 
@@ -115,19 +115,18 @@ def get_leader() -> Call[LeadershipStatus]:
 
     def read(reply: Any) -> LeadershipStatus:
         fields, flat, now_ms = reply
-        supervisors = []
-        for start in range(0, len(flat), 3):
-            name, last_seen_ms, info = flat[start : start + 3]
-            supervisors.append(SupervisorInfo(name.decode(), last_seen_ms, parse_object(info)))
-        leader = _read_leader(fields) if fields else None
-        return LeadershipStatus(leader, tuple(supervisors), now_ms)
+        supervisors = tuple(
+            SupervisorInfo(name, seen_ms, parse_object(info))
+            for name, seen_ms, info in chunks(flat, 3)
+        )
+        return LeadershipStatus(_read_leader(fields) if fields else None, supervisors, now_ms)
 
     return Call("supervisor/get_leader", 0, (), read)
 
 
 def _read_leader(fields: Any) -> Leader:
     name, epoch, left_ms, since_ms, settings = fields
-    return Leader(name.decode(), epoch, max(0, left_ms), since_ms, parse_object(settings))
+    return Leader(name, epoch, max(0, left_ms), since_ms, parse_object(settings))
 
 
 def _to_text(facts: dict[str, Any]) -> str:

@@ -15,7 +15,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, named_call, read_into
 from coordq.errors import Refused
 from coordq.fleet.supervisor.calls import LeaderCandidate
 from coordq.work.tasks.calls.read_only import TTL_MS
@@ -63,7 +63,7 @@ class ShardEpoch:
 
     epoch: int
     """The highest epoch that the shard has seen. A new leader needs a higher epoch."""
-    server: bytes
+    server: str
     """An identifier of the Redis server, which changes with each restart and failover."""
     store_id: str
     url: str
@@ -71,35 +71,17 @@ class ShardEpoch:
 
 def get_binding(shard: int = 0) -> Call[StoreBinding]:
     """Reads which consensus store a shard is bound to."""
-
-    def read(reply: Any) -> StoreBinding:
-        store_id, url, majority, unbound_us, copying, copied, now_ms = reply
-        return StoreBinding(
-            store_id=_text(store_id),
-            url=_text(url),
-            has_majority=majority == 1,
-            unbound_us=unbound_us,
-            copying=copying,
-            copied=copied,
-            now_ms=now_ms,
-        )
-
-    return Call("supervisor/get_election_mode", shard, (), read)
+    return Call("supervisor/get_election_mode", shard, (), read_into(StoreBinding))
 
 
 def register_candidate(shard: int, candidate: LeaderCandidate) -> Call[ShardEpoch]:
     """Reads a shard's epoch. On shard 0, also adds the candidate to the list of supervisors."""
-
-    def read(reply: Any) -> ShardEpoch:
-        epoch, server, store_id, url = reply
-        return ShardEpoch(epoch, server, _text(store_id), _text(url))
-
     args = (candidate.name, candidate.lease_ms, "" if shard else json.dumps(candidate.info))
-    return Call("supervisor/register_candidate", shard, args, read)
+    return Call("supervisor/register_candidate", shard, args, read_into(ShardEpoch))
 
 
 def confirm_leader(
-    shard: int, leader: LeaderCandidate, *, epoch: int, server: bytes, store_id: str, url: str
+    shard: int, leader: LeaderCandidate, *, epoch: int, server: str, store_id: str, url: str
 ) -> Call[bool]:
     """Tells a shard which supervisor the consensus store has elected.
 
@@ -149,7 +131,7 @@ def unbind(shard: int) -> Call[bool]:
     def read(reply: Any) -> bool:
         changed, leader = reply
         if leader:
-            raise still_leads(_text(leader))
+            raise still_leads(leader)
         return bool(changed)
 
     return Call("supervisor/use_lease_mode", shard, (), read)
@@ -162,7 +144,3 @@ def still_leads(leader: str) -> Refused:
         "fleet to it again. Stop all supervisors that use the store first.",
         leader=leader,
     )
-
-
-def _text(stored: bytes) -> str:
-    return stored.decode(errors="replace")

@@ -138,6 +138,7 @@ class LeaderElection:
             return None
         except (CoordqError, TimeoutError) as error:
             self._outage.failed(error)
+            self._engine.last_outage.note_renewal_error(error)
             return None
         self._answered_at = clock.monotonic()
         self.problem = ""

@@ -12,7 +12,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -34,8 +34,6 @@ Work = Callable[[], Awaitable[float]]
 """A function that runs one round of a service loop and returns the seconds until the next round."""
 
 _log = logging.getLogger("coordq.supervisor")
-
-T = TypeVar("T")
 
 
 class LeaderService:
@@ -155,7 +153,7 @@ class LeadershipTerm:
         """How many shards the namespace has."""
         return self.engine.shards
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Runs a call.
 
         Raises StaleEpoch if a newer epoch is known, and the errors of the engine.

@@ -34,9 +34,6 @@ def register_spawner(
     """
     assert info["instance"] == instance, "the script compares it with the entry's owner"
 
-    def read(reply: Any) -> Facts | None:
-        return parse_object(reply) if reply else None
-
     args: NamedArguments = {
         "name": name,
         "instance": instance,
@@ -44,7 +41,9 @@ def register_spawner(
         "ttl_ms": ttl_ms,
         "info": json.dumps(info, separators=(",", ":")),
     }
-    return named_call("spawner/register", 0, args, read)
+    return named_call(
+        "spawner/register", 0, args, lambda held: parse_object(held) if held else None
+    )
 
 
 def unregister_spawner(name: str, *, instance: str) -> Call[bool]:

@@ -14,9 +14,8 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, NamedTuple
 
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import check_shape
+from coordq.base.untrusted_data import reading
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
-from coordq.errors import UnrecognizedData
 
 NO_OVERRIDES: Final = "{}"
 OVERRIDES_PAGE: Final = 100
@@ -70,14 +69,10 @@ class StoredSettings:
     @classmethod
     def decode(cls, stored: bytes) -> StoredSettings:
         """Reads what `encode` wrote. Raises UnrecognizedData."""
-        try:
-            fields = check_shape(read_json(zlib.decompress(stored)), dict)
+        advice = "Another version may have written it. Upgrade, or use another store."
+        with reading("The record of the fleet's settings in the consensus store", advice):
+            fields = read_json(zlib.decompress(stored))
             return cls(**fields | {"topology": StoredTopology(**fields["topology"])})
-        except (zlib.error, ValueError, TypeError, KeyError) as error:
-            raise UnrecognizedData(
-                "The fleet's settings in the consensus store cannot be read: another version of "
-                "coordq may have written them. Upgrade, or use another store."
-            ) from error
 
 
 def copy_settings(store_id: str, version: int, settings: StoredSettings) -> Call[bool]:

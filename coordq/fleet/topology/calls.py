@@ -123,11 +123,11 @@ def get_history() -> Call[tuple[TopologyVersion, ...]]:
     return paged("topology/history", 0, (), read)
 
 
-def _read(version: int, at_ms: bytes, set_by: bytes, reason: bytes, text: bytes) -> TopologyVersion:
+def _read(version: int, at_ms: str, set_by: str, reason: str, text: str) -> TopologyVersion:
     return TopologyVersion(
         int(version),
         load_topology(text) if text else None,
         count_or_zero(at_ms),
-        set_by.decode(errors="replace"),
-        reason.decode(errors="replace"),
+        set_by,
+        reason,
     )

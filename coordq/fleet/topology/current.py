@@ -72,7 +72,7 @@ class TopologyCache:
 async def get_stand_ins(engine: AsyncEngine) -> dict[str, str]:
     """Maps each absent agent to the agent that acts for it."""
     key = agent_keys.stand_ins(keys.root(engine.namespace, 0))
-    return resolve_stand_ins(read_stand_ins(await engine.execute(0, "HGETALL", key)))
+    return resolve_stand_ins(read_stand_ins(await engine.execute_text(0, "HGETALL", key)))
 
 
 async def set_topology(

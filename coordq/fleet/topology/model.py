@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import plain, read_json
 from coordq.base.names import check_name
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import none_if_damaged
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
 from coordq.fleet.topology.adaptive_rules import AdaptiveRules
@@ -163,12 +163,10 @@ def read_topology(facts: object) -> Topology:
     )
 
 
-def load_topology(text: bytes | str) -> Topology | None:
+@none_if_damaged
+def load_topology(text: bytes | str) -> Topology:
     """Parses a stored topology. Returns None if it is malformed."""
-    try:
-        return read_topology(read_json(text))
-    except READ_ERRORS:
-        return None
+    return read_topology(read_json(text))
 
 
 def invalid_topology(rule: str, message: str, *agents: str) -> InvalidInput:

@@ -19,7 +19,7 @@ from typing import Any, Final
 from pydantic_core import to_json
 
 from coordq.base.masking import mask_texts
-from coordq.work.tasks.values.secret_arguments import current_secrets
+from coordq.work.tasks.claim_secrets import current_secrets
 
 APPROVAL: Final = "approval"
 """The name of the custom event for an approval."""
@@ -28,6 +28,12 @@ TEXT_MAX: Final = 10_000
 
 Even if JSON escapes every character, the event stays within the size limit of `ctx.emit`.
 """
+
+
+async def emit_text(ctx: Any, text: str) -> None:
+    """Emits a text of any length, in as few chunks as possible."""
+    for start in range(0, len(text), TEXT_MAX):
+        await ctx.emit(text[start : start + TEXT_MAX])
 
 
 async def emit_tool_call(ctx: Any, call_id: str, name: str, args: object) -> None:

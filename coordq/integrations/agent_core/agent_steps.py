@@ -1,4 +1,4 @@
-"""Shared code of the agent adapters: step keys, model calls, provider errors and approvals.
+"""Shared code of the agent adapters: step keys, model calls and approvals.
 
 This module imports no agent framework. Each adapter turns off the retries of the provider's SDK,
 because those retries would bypass the rate limits and hide an HTTP 429 from other workers.
@@ -13,32 +13,26 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from email.utils import parsedate_to_datetime
 from functools import lru_cache
-from http import HTTPStatus
 from importlib import metadata
 from typing import Any, Final
 
 from pydantic import BaseModel
 
-from coordq.base import clock
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.handler_state import current_message
-from coordq.base.masking import find_secrets, mask_texts
 from coordq.base.names import KEY_MAX
 from coordq.base.terminal import printable
 from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.agent_core.agent_events import emit_approval
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import current_context, refuse_agent
-from coordq.work.handlers.replay.errors.final_errors import causes, is_replayed, mark_final
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
-from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.limits.model import check_limits
-from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
-from coordq.work.tasks.journal.model import step_name
+from coordq.work.replay.current import current_context, refuse_agent
+from coordq.work.replay.errors.final_errors import is_replayed, mark_final
+from coordq.work.replay.steps.step_caller import StepCaller
+from coordq.work.tasks.model import step_name
 from coordq.work.tasks.stored_error import ORIGIN, stored_message
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -56,30 +50,15 @@ ANSWER_TOKENS_MAX: Final = 4096
 Answers are rarely longer than this.
 """
 _FILE_TYPES: Final = ("audio", "document", "file", "image", "image_url", "video")
+_FILE_FIELDS: Final = frozenset({"inlineData", "inline_data", "bytesBase64Encoded", "bytes"})
+"""The fields in which Gemini, Vertex AI and Bedrock send a file, which has no `type` there."""
+_MAX_TOKENS_FIELDS: Final = (
+    *("max_tokens", "max_completion_tokens", "max_output_tokens"),
+    *("maxOutputTokens", "maxTokens"),
+)
+_SETTINGS_FIELDS: Final = ("generationConfig", "generation_config", "inferenceConfig")
 
 ALTERNATIVE: Final = "Without this adapter, the agent can run inside `with durable_models():`."
-
-PERMANENT_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
-_PERMANENT_429_PHRASES: Final = ("insufficient_quota", "Request too large")
-"""Phrases that identify OpenAI's HTTP 429 errors for which waiting does not help.
-
-Either the account has no credit, or a single request is larger than the rate limit allows.
-"""
-_SECRET_HEADER: Final = re.compile(r"auth|key|token|secret|cookie", re.IGNORECASE)
-"""Gateways have their own names for the header with a key, such as `Helicone-Auth`."""
-_CREDENTIAL: Final = re.compile(r"[^\s;=]{8,}")
-"""Shorter words are placeholders, such as "none", or schemes. Masking them would garble errors."""
-
-ENDED_EARLY: Final = "The model's answer has ended before it was complete."
-CUT_OFF_CALL: Final = (
-    "The model's answer was cut off in a tool call, so no tool was run. Unless a content filter "
-    "has stopped it, raise max_tokens or ask for less, and then retry the task."
-)
-CUT_OFF_REASONS: Final = frozenset(
-    {"length", "max_tokens", "MAX_TOKENS", "incomplete", "content_filter", "refusal"}
-    | {"context_exceeded", "model_context_window_exceeded"}
-)
-"""The finish reasons with which providers stop a model in the middle of its answer."""
 
 
 def unsupported(what: str, advice: str, *, has_alternative: bool = False) -> Exception:
@@ -208,7 +187,8 @@ class ModelOptions:
     """The model call options that all adapters share. Raises InvalidOption for invalid limits."""
 
     limits: Sequence[str]
-    emit: bool
+    emit: bool | None
+    """Whether text is streamed. None streams it unless a guardrail has to check it first."""
     cost: Callable[[Any], float] | None
     events: bool
     tokens: Callable[[Any], float] | None = None
@@ -224,22 +204,15 @@ class ModelOptions:
         tokens = self.tokens or outer.tokens
         return dataclasses.replace(self, limits=limits, cost=cost, tokens=tokens)
 
-    def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
+    def spend(self, answer: object, tokens: int) -> None:
         """Charges a model's answer to the budgets and the limits.
 
         Both are charged `tokens`, unless the user has given a function for them.
         """
-        ctx = current_context()
         units = self.cost(answer) if self.cost else tokens
-        counted = self.tokens(answer) if self.tokens else tokens
-        if tokens or counted:
-            ctx.spend(units, tokens=counted)
-        elif units:
-            # The provider has reported no usage, so the limits keep the step's estimate.
-            step = ctx._step  # noqa: SLF001 - internal API
-            ctx.spend(units, tokens=step.options.cost if step else 0)
-        if not (tokens or units) and has_budget(ctx):
-            _warn_of_no_usage(ctx.task_id, str(model))
+        # Some servers report more cached tokens than input tokens, and functions subtract them.
+        counted = max(self.tokens(answer), 0) if self.tokens else tokens
+        current_context().spend(units, tokens=counted)
 
 
 def has_budget(ctx: Context) -> bool:
@@ -247,13 +220,17 @@ def has_budget(ctx: Context) -> bool:
     return bool(ctx._claim.spec.budget_owners(ctx.task_id))  # noqa: SLF001 - internal API
 
 
+def estimate_usage(model: object, request: object, answer: object) -> tuple[int, int]:
+    """Returns the input and output tokens of a call for which the server has reported no usage."""
+    ctx = current_context()
+    if has_budget(ctx):
+        _warn_of_no_usage(ctx.task_id, str(model))
+    return estimate_tokens(request, max_tokens=1), round(_tokens_in(answer))
+
+
 @lru_cache(maxsize=1024)  # The cache makes each task warn only once per model.
 def _warn_of_no_usage(_task_id: str, model: str) -> None:
-    warning = (
-        f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
-        "Estimate its usage with the adapter's option cost="
-    )
-    warn(current_context(), warning)
+    warn(current_context(), f"the model {model!r} reports no usage, so its tokens are estimated")
 
 
 def warn(ctx: Context[Any], warning: str) -> None:
@@ -264,8 +241,14 @@ def warn(ctx: Context[Any], warning: str) -> None:
 
 def max_tokens_in(settings: Mapping[str, Any]) -> int | None:
     """Returns the longest answer that a request's settings allow, under any of the usual names."""
-    names = "max_tokens", "max_completion_tokens", "max_output_tokens"
-    return next(filter(None, map(settings.get, names)), None)
+    places = [settings, *map(settings.get, _SETTINGS_FIELDS)]
+    values = [
+        place.get(name)
+        for place in places
+        if isinstance(place, Mapping)
+        for name in _MAX_TOKENS_FIELDS
+    ]
+    return next((value for value in values if value and isinstance(value, int)), None)
 
 
 def estimate_tokens(request: object, max_tokens: int | None = None) -> int:
@@ -290,7 +273,8 @@ def _tokens_in(value: object) -> float:
 
 def _is_file(value: object) -> bool:
     if isinstance(value, Mapping):
-        return str(value.get("type")).removeprefix("input_") in _FILE_TYPES
+        has_file_type = str(value.get("type")).removeprefix("input_") in _FILE_TYPES
+        return has_file_type or any(map(value.get, _FILE_FIELDS))
     if isinstance(value, str):
         return value.startswith("data:") and ";base64," in value[:100]
     return isinstance(value, bytes)
@@ -336,94 +320,6 @@ def blame_response(ctx: Context, error: Exception, key: str) -> None:
     outer = ctx._enclosing  # noqa: SLF001 - internal API
     name = step_name(f"{outer.id}/{key}") if outer else key
     vars(mark_final(error)).setdefault(ORIGIN, {"retry_from": stored_message(name)})
-
-
-# -- Handling errors from model providers ----------------------------------------------------------
-
-
-async def ask_provider(request: Awaitable[Any], http_request: Any = None) -> Any:
-    """Awaits a request to a model provider inside a step, and classifies its errors.
-
-    A rejected request is marked as not retryable. An HTTP 429 with Retry-After raises RateLimited.
-    Pass `http_request` if the errors do not refer to it, so that its credentials are masked.
-    """
-    try:
-        with set_temporarily(in_model_call, True):  # noqa: FBT003 - it is the value
-            return await request
-    except ControlException:
-        raise
-    except Exception as error:
-        mask_credentials(error, http_request)
-        # Find the provider SDK's own error, which has a `status_code`. The framework may have
-        # wrapped it.
-        wrapped = causes(error, only_wrapped=True)
-        answer = next((cause for cause in wrapped if hasattr(cause, "status_code")), error)
-        status = getattr(answer, "status_code", None)
-        if status in PERMANENT_STATUSES or is_permanent_429(answer):
-            mark_final(error)
-        elif status == HTTPStatus.TOO_MANY_REQUESTS:
-            headers = getattr(getattr(answer, "response", None), "headers", {})
-            seconds = retry_after_s(headers)
-            # With Retry-After, wait without using up an attempt. Without that header the provider's
-            # limit may be permanent, so the error counts as a normal failed attempt.
-            if seconds > 0:
-                raise RateLimited(min(seconds, WAIT_MAX_S)) from error
-        raise
-
-
-def mask_credentials(error: Exception, http_request: Any = None) -> None:
-    """Masks the API keys and cookies of a failed request in its error, which will be stored.
-
-    Some servers repeat a wrong key, and httpx quotes a malformed one.
-    """
-    errors = list(causes(error))
-    responses = [vars(one).get("response") for one in errors]
-    secrets = [key for one in [http_request, *errors, *responses] for key in _credentials_of(one)]
-    # Pydantic AI and botocore copy the headers of the response into their errors.
-    fields = find_secrets([vars(one) for one in errors])
-    secrets += [text for name, text in fields if name.lower() == "set-cookie"]
-    secrets.sort(key=len, reverse=True)  # One secret may contain another.
-    for one in errors:
-        one.args = tuple(mask_texts(one.args, secrets))
-        for name, value in vars(one).items():
-            if type(value) in {str, dict, list}:
-                vars(one)[name] = mask_texts(value, secrets)
-    for response in responses:
-        if body := getattr(response, "_content", None):  # The body is stored too.
-            masked = mask_texts(body.decode("latin-1"), secrets)
-            vars(response)["_content"] = masked.encode("latin-1")
-
-
-def _credentials_of(owner: Any) -> list[str]:
-    """Returns the credentials in an httpx request, or in the request of an error or a response."""
-    try:
-        request = getattr(owner, "request", owner)
-        fields = [*request.headers.items(), *request.url.params.items()]
-    except (AttributeError, RuntimeError):  # httpx raises RuntimeError if there is no request.
-        return []
-    values = [value for name, value in fields if _SECRET_HEADER.search(name)]
-    return _CREDENTIAL.findall(" ".join(values))
-
-
-def is_permanent_429(error: BaseException) -> bool:
-    """Returns whether the error is an HTTP 429 for which waiting does not help."""
-    is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
-    return is_429 and any(words in str(error) for words in _PERMANENT_429_PHRASES)
-
-
-def retry_after_s(headers: Mapping[str, str]) -> float:
-    """Returns the seconds to wait according to the Retry-After headers.
-
-    Returns 0 if there is no valid header, and a negative number if the header's date has passed.
-    """
-    with suppress(KeyError, ValueError):
-        return float(headers["retry-after-ms"]) / 1000
-    with suppress(KeyError, ValueError):
-        return float(headers["retry-after"])
-    with suppress(KeyError, ValueError):
-        date = parsedate_to_datetime(headers["retry-after"])
-        return date.timestamp() - clock.redis_now_ms() / 1000
-    return 0
 
 
 # -- Approvals of tool calls -----------------------------------------------------------------------

@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from coordq.base.background_tasks import BackgroundTasks
@@ -27,8 +27,9 @@ from coordq.base.handler_state import original_thread
 from coordq.errors import CoordqError
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context, is_on_handler_loop
-from coordq.work.handlers.replay.identity import (
+from coordq.work.handlers.run_control import stop_reason
+from coordq.work.replay.current import find_task_context, is_on_handler_loop
+from coordq.work.replay.identity import (
     FrameworkCall,
     blocks_other_steps,
     caller_awaits,
@@ -36,13 +37,11 @@ from coordq.work.handlers.replay.identity import (
     open_steps,
     running_task,
 )
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
-from coordq.work.handlers.replay.steps.step_options import StepOptions
-from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.handlers.run_control import stop_reason
+from coordq.work.replay.steps.step_caller import StepCaller
+from coordq.work.replay.steps.step_options import StepOptions
+from coordq.work.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import Suspended
 
-T = TypeVar("T")
 AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
 POLL_S: Final = 0.5
 """How often a sync model call, or a step on another event loop, checks whether it has to stop.
@@ -76,7 +75,7 @@ def call_blocking(function: AsyncFunction, *args: Any) -> Any:
     raise AssertionError("a blocking call has awaited the event loop")
 
 
-def interruptible(ctx: Context[Any], items: Generator[T]) -> Generator[T]:
+def interruptible[T](ctx: Context[Any], items: Generator[T]) -> Generator[T]:
     """Yields the items of a blocking generator, or raises CancelledError if the task has to stop.
 
     Another thread reads the generator, since nothing can interrupt a thread that waits for a

@@ -26,11 +26,11 @@ from coordq.errors import InvalidInput
 from coordq.integrations.agent_core.agent_steps import name_run, parallel_runs_error, short_key
 from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.replay.identity import running_task, sequential_caller
-from coordq.work.handlers.replay.run import DurableRun
-from coordq.work.handlers.spawn import value_digest
-from coordq.work.tasks.journal.model import STEP, SUCCEEDED
-from coordq.work.tasks.journal.summary import RECORD
+from coordq.work.journal.model import STEP, SUCCEEDED
+from coordq.work.journal.summary import RECORD
+from coordq.work.replay.identity import running_task, sequential_caller
+from coordq.work.replay.run import DurableRun
+from coordq.work.replay.spawn_calls import value_digest
 
 _START: Final = "start of "
 _changed_inputs: Final[WeakKeyDictionary[DurableRun, set[tuple[str, str]]]] = WeakKeyDictionary()

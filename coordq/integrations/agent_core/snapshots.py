@@ -18,24 +18,26 @@ import dataclasses
 import marshal
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import cache, cached_property, lru_cache, partial
-from types import MemberDescriptorType
+from types import CellType, MemberDescriptorType
 from typing import Any, Final
 
 from pydantic import BaseModel
 
+from coordq.base.source_files import file_of, is_library
 from coordq.work.handlers.context import Context
-from coordq.work.worker.child.startup.release_hash import file_of, is_library
 
 Path = Sequence[Any]
 Change = tuple[str, Path, Any]
-_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _CONTAINERS: Final = dict, list, tuple, set, deque, BaseModel
 LARGE_CONTAINER: Final = 200
 """A list or dict with more items is not examined item by item."""
+CELL: Final = "cell_contents"
+"""The only attribute of a cell, which holds a variable of a closure."""
 _MISSING: Final = object()
 
 
@@ -43,11 +45,15 @@ class ContextSnapshot:
     """A record of an agent's context at one moment, used to find out what a tool has changed.
 
     It holds a shallow copy of each object in `roots`, and of each nested object that `is_inspected`
-    accepts. If there is an `is_tracked(owner, member)`, that function decides instead.
+    accepts. If there is an `is_tracked(owner, member)`, that function decides instead. Of an object
+    whose `id()` is in `attributes`, only the attributes with those names count.
     """
 
     def __init__(
-        self, roots: dict[str, Any], is_tracked: Callable[[object, object], bool] | None = None
+        self,
+        roots: dict[str, Any],
+        is_tracked: Callable[[object, object], bool] | None = None,
+        attributes: Mapping[int, Collection[str] | None] | None = None,
     ) -> None:
         self._roots = roots
         self._members: dict[int, dict[Any, Any]] = {id(roots): dict(roots)}
@@ -60,7 +66,7 @@ class ContextSnapshot:
         context = roots.get("context")
         # Track the top-level objects whatever their class, because the user's context can be any
         # object.
-        pending = [one for one in roots.values() if type(one) not in _SCALARS]
+        pending = [one for one in roots.values() if type(one) not in SCALARS]
         pending = [one for one in pending if not isinstance(one, Context)]
         while pending:
             owner = pending.pop()
@@ -69,9 +75,13 @@ class ContextSnapshot:
                 self._members[id(owner)] = {}
             elif id(owner) not in self._members:
                 members = members_of(owner, is_context=owner is context)
+                if attributes and (names := attributes.get(id(owner))) is not None:
+                    members = {name: one for name, one in members.items() if name in names}
                 self._members[id(owner)] = members
                 tracks = partial(is_tracked, owner) if is_tracked else is_inspected
-                pending += filter(tracks, members.values())
+                pending += [
+                    one for one in members.values() if type(one) not in SCALARS and tracks(one)
+                ]
 
     def ids_in_common(self, other: ContextSnapshot) -> set[int]:
         """Returns the `id()` of each object that appears in both snapshots."""
@@ -106,7 +116,7 @@ class ContextSnapshot:
             elif not isinstance(value, tuple):
                 yield "set link", (*path, key), list(paths[id(member)])
 
-    def _compare(  # noqa: C901 - one case for each kind of change
+    def _compare(
         self,
         earlier: ContextSnapshot,
         owner: Any,
@@ -174,15 +184,29 @@ def _is_same_data(first: object, second: object) -> bool:
     return content is not None and content == _as_bytes(second)
 
 
+def is_container(value: object) -> bool:
+    """Returns whether a value is a container of the standard library, such as a list."""
+    is_standard = type(value).__module__ in {"builtins", "collections"}
+    return is_standard and issubclass(type(value), _CONTAINERS)
+
+
 def is_inspected(value: object) -> bool:
     """Returns whether changes inside a value are tracked: containers, dataclasses and models.
 
     Other objects of libraries, such as HTTP clients, change their internal state all the time.
     """
     kind = type(value)
-    if kind in _SCALARS:
+    if kind in SCALARS:
         return False
     return issubclass(kind, _CONTAINERS) or dataclasses.is_dataclass(kind)
+
+
+def is_own_object(value: object, task_package: str) -> bool:
+    """Returns whether a value is an instance of one of the application's classes."""
+    kind = type(value)
+    return not issubclass(kind, Enum | type | Context) and is_own_module(
+        kind.__module__, task_package
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -202,7 +226,7 @@ def is_own_module(name: str, task_package: str) -> bool:
 
 
 def _is_same_scalar(first: object, second: object) -> bool:
-    return type(first) in _SCALARS and type(first) is type(second) and first == second
+    return type(first) in SCALARS and type(first) is type(second) and first == second
 
 
 def members_of(owner: Any, *, is_context: bool = False) -> dict[Any, Any]:
@@ -214,14 +238,17 @@ def members_of(owner: Any, *, is_context: bool = False) -> dict[Any, Any]:
     if isinstance(owner, dict) and not is_context:
         # Keep all keys of a dict. A key such as "_id" is data, not a private attribute.
         return dict(owner)
-    members = dict(owner) if isinstance(owner, dict) else _attributes_of(owner)
+    members = dict(owner) if isinstance(owner, dict) else attributes_of(owner)
     return {key: value for key, value in members.items() if not str(key).startswith("_")}
 
 
-def _attributes_of(owner: Any) -> dict[str, Any]:
+def attributes_of(owner: Any) -> dict[str, Any]:
+    """Returns the attributes of an object by name, including the private ones."""
+    if type(owner) is CellType:
+        return {CELL: owner.cell_contents} if owner != CellType() else {}
     attributes = dict(getattr(owner, "__dict__", {}))
     if isinstance(owner, BaseModel):
-        attributes |= owner.model_extra or {}
+        attributes |= (owner.model_extra or {}) | (owner.__pydantic_private__ or {})
     slots, caches = _descriptors_of(owner.__class__)
     attributes |= {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
     return {name: value for name, value in attributes.items() if name not in caches}
@@ -254,7 +281,9 @@ def _set(owner: Any, key: Any, value: Any) -> None:
         owner.add(key)
     elif isinstance(owner, dict | list | deque):
         owner[key] = value
-    elif isinstance(owner, BaseModel) and key not in type(owner).model_fields:
+    elif isinstance(owner, type) or (
+        isinstance(owner, BaseModel) and key not in type(owner).model_fields
+    ):
         setattr(owner, key, value)
     else:
         # Bypass validation, because the value was already validated when the tool first set it.

@@ -12,11 +12,11 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from coordq.base.json_fields import read_json
-from coordq.base.masking import MASK, is_secret_name, mask_fields, mask_keywords, mask_texts
+from coordq.base.masking import is_secret_name, mask_fields, mask_keywords, mask_texts
 from coordq.integrations.agent_core.agent_events import mask_secrets
-from coordq.work.handlers.current import current_context
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
-from coordq.work.tasks.journal.summary import StepSummary, start_of
+from coordq.work.journal.summary import StepSummary, start_of
+from coordq.work.replay.current import current_context
+from coordq.work.replay.steps.step_caller import StepCaller
 
 _VALUE_MAX: Final = 100
 _ARGS_MAX: Final = 400
@@ -27,7 +27,6 @@ _NAMED_VALUE: Final = re.compile(
     r"""(?:\\*"([^"\\]{4,2000})|\\*'([^'\\]{4,2000})|(?:Bearer |Basic )?([^\s"'\\,;&}]{6,2000})))"""
 )
 """Matches a name with its value in any text, as in `"token": "abcd"` or `API_KEY=abcdef`."""
-_URL_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)[^\s/@]+@")
 
 
 def with_summary(step: StepCaller[Any], summary: StepSummary | None) -> StepCaller[Any]:
@@ -65,6 +64,8 @@ def note_result(result: object, *, is_error: bool = False) -> None:
 def _as_text(value: object) -> str:
     data = _as_data(value)
     text = data if isinstance(data, str) else _as_json(data)
+    if not text:
+        return ""
     if len(text) > _EXAMINED_MAX:
         return _masked(text)  # Searching all fields of a large result would block the event loop.
     # Frameworks often turn a result into JSON text, whose secret fields need masking too.
@@ -83,6 +84,8 @@ def _as_json(data: object) -> str:
 
 
 def _as_data(value: object) -> Any:
+    if type(value) is str:
+        return value
     # Unlike pydantic, the json module does not consume the generators and files that it finds.
     with suppress(Exception):  # A summary must not fail its step.
         return read_json(json.dumps(value, default=_fields_or_text, skipkeys=True))
@@ -106,6 +109,5 @@ def _masked(text: str) -> str:
     named = _NAMED_VALUE.findall(text)
     secrets = {"".join(values) for name, *values in named if is_secret_name(name)}
     text = mask_texts(text, sorted(secrets, key=len, reverse=True))
-    text = _URL_PASSWORD.sub(rf"\1{MASK}@", text)
     masked: str = mask_secrets(current_context(), text)
     return mask_keywords(masked).encode(errors="replace").decode()

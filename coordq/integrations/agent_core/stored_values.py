@@ -9,21 +9,23 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 from collections import Counter, defaultdict, deque
 from contextlib import suppress
 from typing import Any, Final
 
 from pydantic import AnyUrl, BaseModel
 
+from coordq.base.masking import is_secret_name, mask_fields
 from coordq.errors import InvalidInput
-from coordq.work.handlers.replay.errors.stored_exceptions import (
-    loaded_class,
-    pack_value,
-    unpack_value,
-)
+from coordq.work.replay.errors.stored_exceptions import loaded_class, pack_value, unpack_value
 
 _FACTORIES: Final = {kind.__name__: kind for kind in (dict, float, int, list, set, str)}
 """The `default_factory` functions that a stored `defaultdict` can be restored with, by name."""
+_LOGIN_NAME: Final = re.compile(r"(^|[-_])(auth|jwt|bearer)($|[-_])", re.IGNORECASE)
+_LOGIN: Final = re.compile(r"(Bearer|Basic) \S{8,}")
+_KEY_NAME: Final = re.compile(r"(^|[-_])key$", re.IGNORECASE)
+_KEY: Final = re.compile(r"[\w+/=-]{16,}")
 
 
 class TypedValues:
@@ -70,7 +72,7 @@ class TypedValues:
             return "pairs", self.dump(list(value.items()))
         try:
             return "packed", pack_value(value, 0)
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             raise self._not_json(name, "Use JSON, pydantic models and dataclasses") from None
 
     def load(self, stored: Any) -> Any:
@@ -123,6 +125,27 @@ class TypedValues:
             f"The result of {self._source} has a {name}, which cannot be stored and read back."
         )
         return InvalidInput(f"{message} {advice}.", code="result-not-json")
+
+
+def looks_secret(name: object, value: object) -> bool:
+    """Returns whether a value under this name may be a secret. It does not look into containers.
+
+    This is stricter than the masks for display, since it decides about values that are stored
+    without anybody asking for it.
+    """
+    if value is None or isinstance(value, bool):
+        return False
+    if is_secret_name(name) or _LOGIN_NAME.search(str(name)):
+        return True
+    if not isinstance(value, str):
+        return False
+    if str(name).endswith("pwd") and "/" not in value:  # It is not the working directory.
+        return True
+    is_key = _KEY_NAME.search(str(name)) and _KEY.fullmatch(value)
+    # Source code and prose are full of words such as `token=`, so only a single line counts.
+    return bool(is_key or _LOGIN.fullmatch(value)) or (
+        "\n" not in value and mask_fields(value) != value
+    )
 
 
 def excluded_fields(value: object) -> set[str]:

@@ -20,11 +20,11 @@ from coordq.integrations.agent_core.agent_steps import ModelOptions
 from coordq.integrations.agent_core.bridge import note_end_of_agent
 from coordq.integrations.any_agent.step_keys import AGENT_KEY, step_keys
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context, may_serve_other_tenant
-from coordq.work.handlers.replay.errors.final_errors import causes, mark_final, unrepairable_cause
-from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
-from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.run_control import stop_reason
+from coordq.work.replay.current import find_task_context, may_serve_other_tenant
+from coordq.work.replay.errors.final_errors import causes, mark_final, unrepairable_cause
+from coordq.work.replay.identity import FrameworkCall, framework_call
+from coordq.work.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
 
 active_block: Final[ContextVar[ref[Block] | None]] = ContextVar("coordq_block", default=None)
@@ -82,12 +82,15 @@ class Block:
     """An error such as BudgetExceeded, which the handler must get even if a framework hides it."""
     request_error: Exception | None = None
     """The error of the latest request, if that request has used up its attempts."""
+    failed_request: object = None
+    """The httpx request that has caused `request_error`."""
     connection_error: Exception | None = None
     """The latest error of a request that has used up its attempts without any response."""
     _warnings: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self._handling = sys.exception()
+        self._step = self.ctx._step  # noqa: SLF001 - internal API
         variables = copy_context()
         self._variables = {one: variables[one] for one in _HANDLER_VARIABLES if one in variables}
         self.repeats = RepeatedTools(self.ctx)
@@ -125,6 +128,14 @@ class Block:
         if warning not in self._warnings:
             self._warnings.add(warning)
             agent_steps.warn(self.ctx, warning)
+
+    def warn_of_unstored_call(self, path: str, cure: str) -> None:
+        """Warns of a model call that is not a step, unless a tool or another step is around it."""
+        if self.ctx._step is self._step:  # noqa: SLF001 - internal API
+            self.has_seen_request = True
+            self.warn_once(
+                f"the answer to POST {path} is not stored, so a replay pays again. {cure}"
+            )
 
     def end(self, error: BaseException | None) -> None:
         """Closes the block. `error` is the exception that leaves it, if any."""

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import base64
+import re
 import socket
 import zlib
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
 from contextlib import aclosing, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import wraps
+from http import HTTPStatus
 from typing import Any, Final, TypedDict
 from weakref import ref
 
+from coordq.base import clock
 from coordq.base.durations import Duration
 from coordq.base.import_hooks import when_imported
-from coordq.errors import InvalidOption
-from coordq.integrations.agent_core import agent_steps
-from coordq.integrations.agent_core.agent_events import TEXT_MAX
+from coordq.errors import InvalidOption, PayloadTooLarge
+from coordq.integrations.agent_core import agent_steps, provider_errors
+from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.agent_steps import ModelOptions
 from coordq.integrations.agent_core.bridge import (
     AsyncFunction,
@@ -33,14 +36,15 @@ from coordq.integrations.any_agent.formats import (
     ModelRequest,
     ModelUsage,
     ProviderError,
+    may_call_model,
 )
-from coordq.integrations.any_agent.step_keys import StepKeys, step_keys
+from coordq.integrations.any_agent.step_keys import StepKeys, is_begun_by_0_5, step_keys
 from coordq.integrations.any_agent.tools import patch_mcp
-from coordq.work.handlers.current import find_task_context
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.tasks.control_exceptions import JournalMismatch
-from coordq.work.tasks.journal.summary import StepSummary
+from coordq.work.journal.summary import StepSummary
+from coordq.work.replay.current import find_task_context
+from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.steps.steps import set_temporarily
+from coordq.work.tasks.control_exceptions import JournalMismatch, Snooze
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.stored_error import MESSAGE_MAX, stored_message
 
@@ -49,6 +53,9 @@ _READABLE_MAX: Final = 64 * 1024
 """The size in bytes above which an answer is compressed, although it is not a stream."""
 _ERROR_MAX: Final = 8 * 1024
 _EXCERPT_MAX: Final = 300
+_FRESH_S: Final = 1
+"""A request that is sent later than this has waited, so its token may have expired."""
+_SIGNINGS_MAX: Final = 3
 
 
 @contextmanager
@@ -64,8 +71,9 @@ def durable_models(
     """Runs each request to a model, and each call of an MCP tool, inside the block as a step.
 
     Write `with durable_models():` in both `def` and async tasks. It covers the APIs of OpenAI,
-    Anthropic and Gemini, and compatible servers, if the client uses httpx or httpx2. Outside a task
-    it does nothing. A replay runs the agent's own tools again, unless they have `durable_tool`.
+    Anthropic, Gemini, Bedrock and Cohere, and compatible servers, if the client uses httpx or
+    httpx2. Outside a task it does nothing. A replay runs the agent's own tools again, unless they
+    have `durable_tool`.
 
     Args:
         limits: The limits that each request waits for, and takes its tokens from.
@@ -134,12 +142,22 @@ def _as_model_step(
     httpx: Any, send: AsyncFunction, client: Any, http_request: Any, options: dict[str, Any]
 ) -> _ModelStep | None:
     """Returns the step for an httpx request, or None if the request is to be sent as usual."""
-    request = ModelRequest.parse(http_request) if may_be_in_block() else None
-    if request is None or (block := current_block()) is None:
+    if not may_be_in_block():
         return None
-    block.has_seen_request = True
+    request = ModelRequest.parse(http_request)
+    if not (request or may_call_model(http_request)) or (block := current_block()) is None:
+        return None
+    block.has_seen_request |= request is not None
     if agent_steps.in_model_call.get():
         return None  # An adapter has already made this request a step.
+    if request is None:
+        cure = "durable_models does not know this API. Make the call in a step or a durable tool"
+        block.warn_of_unstored_call(http_request.url.path, cure)
+        return None
+    if request.is_added_after_0_5 and is_begun_by_0_5(block.ctx):
+        # A new step before the stored ones would hold the task.
+        block.warn_of_unstored_call(http_request.url.path, "An older release has begun this task")
+        return None
     return _ModelStep(block, request, httpx, send, client, http_request, options)
 
 
@@ -182,6 +200,10 @@ class _ModelStep:
     client: Any
     http_request: Any
     send_options: dict[str, Any]
+    _signed_at: float = field(default_factory=clock.monotonic)
+    _is_retry: bool = False
+    _answer: _Answer | None = None
+    """The answer that this run has received, even if it could not be stored."""
 
     @property
     def _is_blocking(self) -> bool:
@@ -199,9 +221,10 @@ class _ModelStep:
             raise block.connection_error
         try:
             with block.as_framework_call(is_optional=True):
-                answer = await self._run_step()
+                answer = await self._stored_or_new_answer()
         except Exception as error:
             block.request_error = error
+            block.failed_request = self.http_request
             if isinstance(error, self.httpx.TransportError):
                 block.connection_error = error
             if not isinstance(error, ProviderError):
@@ -210,6 +233,8 @@ class _ModelStep:
             headers = {"content-type": "application/json", "x-should-retry": "false"}
             return self._response(error.status_code, headers, error.args[0].encode())
         block.request_error = None
+        if answer is None:
+            return await self.send(self.client, self.http_request, **self.send_options)
         body = answer["body"].encode()
         if answer["is_compressed"]:
             body = zlib.decompress(base64.b64decode(body))
@@ -224,6 +249,20 @@ class _ModelStep:
             response.read()
         response.elapsed = timedelta()
         return response
+
+    async def _stored_or_new_answer(self) -> _Answer | None:
+        """Returns the answer, or None in a replay if it was too large to store."""
+        if self.block.request_error and self.block.failed_request is self.http_request:
+            raise self.block.request_error  # Google's SDK retries Interactions like this.
+        try:
+            return await self._run_step()
+        except PayloadTooLarge:
+            if self.request.is_chat or not self.request.is_added_after_0_5:
+                raise
+            # Most images are too large for Redis, which should not fail a task.
+            cure = "Set COORDQ_BLOB_URL, since it is too large for Redis"
+            self.block.warn_of_unstored_call(self.http_request.url.path, cure)
+            return self._answer
 
     async def _run_step(self) -> _Answer:
         block = self.block
@@ -271,33 +310,52 @@ class _ModelStep:
     async def _attempt(self, ctx: Any, keys: StepKeys, key: str) -> Any:
         reader = AnswerReader()
         reading = self._send_and_read(ctx, reader)
-        headers = await agent_steps.ask_provider(reading, self.http_request)
+        headers = await provider_errors.ask_provider(reading, self.http_request)
         self._spend(reader)
-        reader.check_tool_calls()
+        reader.check_ending()
         # A stream repeats most of its bytes in every event. Other answers stay readable.
-        is_compressed = reader.is_stream or len(reader.content) > _READABLE_MAX
+        is_compressed = reader.is_stream or reader.is_file or len(reader.content) > _READABLE_MAX
         body = base64.b64encode(zlib.compress(reader.content)) if is_compressed else reader.content
-        return _Answer(
+        self._answer = _Answer(
             tools=sorted(reader.tools),
             body=body.decode(errors="replace"),
             is_compressed=is_compressed,
             headers={name: headers[name] for name in _STORED_HEADERS if name in headers},
             had_twin=keys.has_twin(key),
         )
+        return self._answer
 
     async def _send_and_read(self, ctx: Any, reader: AnswerReader) -> Any:
         """Sends the request, reads the whole answer, and returns the response's headers."""
+        could_wait = self._is_retry or bool(self.block.options.limits)
+        has_waited = could_wait and clock.monotonic() - self._signed_at > _FRESH_S
+        self._is_retry = True
         exchange = self._exchange_blocking(ctx) if self._is_blocking else self._exchange()
         async with aclosing(exchange) as pieces:
             response = await anext(pieces)
+            is_denied = response.status_code in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
+            if has_waited and is_denied:
+                self._sign_again()
             if not response.is_success:
-                body = b"".join([piece async for piece in pieces])
+                body = b""
+                while len(body) < _ERROR_MAX and (piece := await anext(pieces, None)) is not None:
+                    body += piece
                 text = body[:_ERROR_MAX].decode(errors="replace")
                 raise ProviderError(response.status_code, text, response.headers)
+            content_type = response.headers.get("content-type", "")
+            is_structured = re.search("json|event-?stream", content_type)
+            reader.is_file = self.request.endpoint.startswith("audio") and not is_structured
             async for piece in pieces:
                 await self._emit(ctx, reader.feed(piece))
             await self._emit(ctx, reader.finish())
         return response.headers
+
+    def _sign_again(self) -> None:
+        """Ends the run, since only in a replay does the SDK build the request with a new token."""
+        step = self.block.ctx._step  # noqa: SLF001 - internal API
+        if step and step.framework and provider_errors.earlier_waits().count(0) < _SIGNINGS_MAX:
+            step.framework = step.framework._replace(can_be_repeated=False)
+            raise Snooze(0)
 
     async def _send(self) -> Any:
         options = self.send_options | {"stream": True}
@@ -326,22 +384,21 @@ class _ModelStep:
             _disconnect(self.client, self.http_request)
 
     async def _emit(self, ctx: Any, text: str) -> None:
-        if not self.block.options.emit:
-            return
-        for start in range(0, len(text), TEXT_MAX):
-            await ctx.emit(text[start : start + TEXT_MAX])
+        if self.block.options.emit:
+            await emit_text(ctx, text)
 
     def _spend(self, reader: AnswerReader) -> None:
         model = self.request.model
         usage = reader.reported_usage(model)
         if usage is None:
             usage = reader.estimated_usage(self.request)
-            cure = '. Send stream_options={"include_usage": True}' if reader.is_stream else ""
+            can_ask = reader.is_stream and self.request.endpoint == "completions"
+            cure = '. Send stream_options={"include_usage": True}' if can_ask else ""
             self.block.warn_once(f"{model} reports no usage, so its tokens are estimated{cure}")
         tokens = usage.input_tokens + usage.output_tokens
         note_answer(model, "".join(reader.texts), sorted(reader.tools), tokens)
         try:
-            self.block.options.spend(usage, model=model, tokens=tokens)
+            self.block.options.spend(usage, tokens)
         except Exception as error:
             # The user's function has failed. Each retry, also by the SDK, would pay for an answer.
             self.block.fatal_error = self.block.ctx._fail(mark_final(error))  # noqa: SLF001 - internal API

@@ -21,14 +21,15 @@ from coordq.base.json_fields import read_json
 from coordq.integrations.agent_core.agent_steps import numbered_key, unsupported
 from coordq.integrations.any_agent.formats import ModelRequest
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import refuse_agent
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.sections import enclosing_ids
-from coordq.work.handlers.replay.steps.steps import StepCall
-from coordq.work.handlers.spawn import value_digest
-from coordq.work.tasks.blobs.model import MARK
-from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, step_name
-from coordq.work.tasks.journal.timeline import START
+from coordq.work.journal.model import STEP, SUCCEEDED, Entry
+from coordq.work.journal.timeline import START
+from coordq.work.replay.current import refuse_agent
+from coordq.work.replay.identity import running_task
+from coordq.work.replay.sections import enclosing_ids
+from coordq.work.replay.spawn_calls import value_digest
+from coordq.work.replay.steps.steps import StepCall
+from coordq.work.tasks.model import step_name
+from coordq.work.values.blob_reference import MARK
 
 AGENT_KEY: Final = re.compile(r"\[\w{16}[].]")
 """Matches a part of each key that this module chooses."""
@@ -84,6 +85,12 @@ def step_keys(ctx: Context[Any]) -> StepKeys:
     return keys
 
 
+def is_begun_by_0_5(ctx: Context[Any]) -> bool:
+    """Returns whether release 0.5.0 or an older one has stored the task's first calls."""
+    run = ctx._run or ctx._durable_run("step")  # noqa: SLF001 - internal API
+    return not run.journal.tracks_sends
+
+
 class StepKeys:
     """The calls that agents make in one handler or inside one step. Any thread may use it."""
 
@@ -91,7 +98,7 @@ class StepKeys:
         self.skipped_until = 0
         """The number of the last journal entry that a checkpoint lets the handler skip."""
         self.requests = 0
-        """The number of requests so far, apart from embeddings."""
+        """The number of requests so far, apart from those without a conversation."""
         self._counts: Counter[str] = Counter()
         self._numbers: dict[str, int] = {}
         """The position in the journal of each step that earlier runs have stored."""
@@ -157,8 +164,15 @@ class StepKeys:
                 key = similar
                 self._reused.add(key)
             self._unread_answers.pop(key, None)
-            if not request.is_embedding:
-                self._note_running(key, conversation)
+            if request.is_chat:
+                self.requests += 1
+                if self._running:
+                    self._parallel_until = self.requests + _LONE_REQUESTS
+                if twins := [
+                    other for other, same in self._running.items() if same == conversation
+                ]:
+                    self._twins.update([key, *twins])
+                self._running[key] = conversation
         return key, key != own_key
 
     def _only_answer(self, conversation: str) -> str | None:
@@ -168,14 +182,6 @@ class StepKeys:
             case [answer] if answer.key in self._unread_answers and not answer.had_twin:
                 return answer.key
         return None
-
-    def _note_running(self, key: str, conversation: str) -> None:
-        self.requests += 1
-        if self._running:
-            self._parallel_until = self.requests + _LONE_REQUESTS
-        if twins := [other for other, same in self._running.items() if same == conversation]:
-            self._twins.update([key, *twins])
-        self._running[key] = conversation
 
     def has_twin(self, key: str) -> bool:
         """Returns whether a request with the same conversation has run at the same time."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from functools import partial, wraps
-from pathlib import PurePath
-from typing import Any, Final, TypeVar, overload
+from functools import cached_property, partial, wraps
+from types import MethodType
+from typing import Any, Final, overload
 
 from pydantic_core import to_jsonable_python
 
@@ -21,30 +21,32 @@ from coordq.integrations.agent_core.agent_steps import ModelOptions, ToolDecisio
 from coordq.integrations.agent_core.bridge import as_async, awaitable_context, call_blocking
 from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
 from coordq.integrations.agent_core.stored_values import TypedValues
+from coordq.integrations.agent_core.tool_objects import PATCHES, ToolState
 from coordq.integrations.any_agent.block import Block, current_block
-from coordq.integrations.any_agent.step_keys import ToolInputs, step_keys
-from coordq.work.handlers.current import find_context, find_task_context
-from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
-from coordq.work.handlers.replay.identity import framework_call
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
-from coordq.work.handlers.replay.steps.step_options import StepOptions
-from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.tasks.journal.summary import RECORD, StepSummary
-from coordq.work.tasks.journal.timeline import START
+from coordq.integrations.any_agent.step_keys import ToolInputs, is_begun_by_0_5, step_keys
+from coordq.work.journal.summary import RECORD, StepSummary
+from coordq.work.journal.timeline import START
+from coordq.work.replay.current import find_context, find_task_context
+from coordq.work.replay.errors.stored_exceptions import ATTACHMENT
+from coordq.work.replay.identity import framework_call
+from coordq.work.replay.steps.step_caller import StepCaller
+from coordq.work.replay.steps.step_options import StepOptions
+from coordq.work.replay.steps.steps import set_temporarily
 from coordq.work.tasks.options.backoff import Backoff
 
-F = TypeVar("F", bound=Callable[..., Any])
 _CONTEXT_CLASS: Final = re.compile(r"^Context$|(Run|Tool|Invocation)Context|ContextWrapper")
-_TOOL_METHODS: Final = ("__call__", "_arun", "_run", "execute", "forward", "run")
+_TOOL_METHODS: Final = ("__call__", "_arun", "_run", "exec", "execute", "forward", "run")
 """The methods through which frameworks call a tool that is an object."""
 
 
 @overload
-def durable_tool(
+def durable_tool[F: Callable[..., Any]](
     function: F, /, *, approval: bool = False, name: str = "", **options: Any
 ) -> F: ...
 @overload
-def durable_tool(*, approval: bool = False, name: str = "", **options: Any) -> Callable[[F], F]: ...
+def durable_tool[F: Callable[..., Any]](
+    *, approval: bool = False, name: str = "", **options: Any
+) -> Callable[[F], F]: ...
 def durable_tool(
     function: Any = None, /, *, approval: bool = False, name: str = "", **options: Any
 ) -> Any:
@@ -59,7 +61,8 @@ def durable_tool(
         approval: Whether each call waits until a person approves it. After a rejection, the tool
             returns a message for the model instead of running. Defaults to False.
         name: The name of the tool in step keys and approvals. By default, it is the function's
-            name. For a method such as `forward` or `_run`, it is the `name` of its object.
+            name. For a method such as `forward` or `_run`, it is the `name` of its object,
+            or else the name of its class.
         **options: The options of `ctx.step.options`. `max_attempts` defaults to 1, because most
             frameworks pass a tool's error to the model.
 
@@ -103,16 +106,20 @@ class _Tool:
     needs_approval: bool
     options: dict[str, Any]
 
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        return inspect.signature(self.function)
+
     async def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         is_blocking = not inspect.iscoroutinefunction(self.function)
         function = as_async(self.function) if is_blocking else self.function
         block = current_block() or self._block_for_one_call()
         if block is None:
             return await function(*args, **kwargs)
-        positional = inspect.signature(self.function).bind_partial(*args)
+        positional = self._signature.bind_partial(*args)
         arguments = positional.arguments | kwargs
         inputs = self._inputs(arguments)
-        name = self._name_of(arguments)
+        name = self._name_of(arguments, block)
         # A failed attempt may have consumed a file or a generator, which only a replay recreates.
         has_stream = any(isinstance(one, Iterator) for one in inputs.objects)
         with block.as_framework_call(can_be_repeated=not has_stream):
@@ -127,8 +134,8 @@ class _Tool:
             call = partial(function, *positional.args, **kwargs)
             used = positional.arguments | kwargs  # A reviewer may have edited the arguments.
             summary = tool_summary(name, {one: used[one] for one in inputs.data})
-            with _warning_of_lost_state(block, name, self.function, self._owner(arguments)):
-                return await _run_tool_step(ctx, key, call, self.options, summary)
+            state = ToolState(None, f"the tool {name!r}", "", self._code(arguments, inputs))
+            return await _run_tool_step(ctx, key, call, self.options, summary, state=state)
 
     def _block_for_one_call(self) -> Block | None:
         """Returns a block for a call in a task that has opened none, and None outside tasks."""
@@ -160,32 +167,30 @@ class _Tool:
         origin = type(owner).__name__, owner_name if isinstance(owner_name, str) else ""
         return ToolInputs(data, origin, tuple(objects), tuple(contexts))
 
-    def _name_of(self, arguments: dict[str, Any]) -> str:
-        name = self.wrapper.__name__
-        if name in _TOOL_METHODS:
-            name = str(getattr(self._owner(arguments), "name", name))
-        return self.name or name
+    def _name_of(self, arguments: dict[str, Any], block: Block) -> str:
+        name, owner = self.wrapper.__name__, self._owner(arguments)
+        if self.name or name not in _TOOL_METHODS or owner is None:
+            return self.name or name
+        if is_begun_by_0_5(block.ctx):  # Its stored keys have no names of classes.
+            return name if name == "exec" else str(getattr(owner, "name", name))
+        return str(getattr(owner, "name", type(owner).__name__))
+
+    def _code(self, arguments: dict[str, Any], inputs: ToolInputs) -> list[object]:
+        """Returns the tool, bound to its object and to the arguments that are not data."""
+        function = self.function
+        given = set(map(id, inputs.objects))
+        objects = {name: one for name, one in arguments.items() if id(one) in given}
+        # A method may have another name for its first parameter.
+        first = "self" if "self" in arguments else next(iter(self._signature.parameters), "")
+        method = getattr(type(arguments.get(first)), function.__name__, None)
+        if arguments.get(first) is not None and (first == "self" or method is self.wrapper):
+            function = MethodType(function, arguments[first])
+            objects.pop(first, None)
+        return [partial(function, **objects)]
 
     def _owner(self, arguments: dict[str, Any]) -> object:
         """Returns the object whose method the tool is, or None."""
         return arguments.get("self", getattr(self.function, "__self__", None))
-
-
-@contextmanager
-def _warning_of_lost_state(block: Block, tool: str, function: Any, owner: object) -> Iterator[None]:
-    """Warns if a tool keeps a name or a path for later calls, such as its current folder."""
-
-    def strings() -> dict[str, object]:
-        variables = getattr(function, "__globals__", {}) | getattr(owner, "__dict__", {})
-        return {name: one for name, one in variables.items() if isinstance(one, str | PurePath)}
-
-    before = strings()
-    yield
-    if changed := ", ".join(name for name, one in strings().items() if one != before.get(name)):
-        block.warn_once(
-            f"the tool {tool} has set {changed}, which a replay will not restore, since it skips "
-            "the tool. Put @durable_tool only on the part of the tool that has the effect"
-        )
 
 
 def _is_data(value: object) -> bool:
@@ -235,6 +240,8 @@ async def _run_tool_step(
     call: Callable[[], Awaitable[Any]],
     options: dict[str, Any],
     summary: StepSummary,
+    *,
+    state: ToolState | None = None,
 ) -> Any:
     """Returns the stored result of a tool call, or runs the call as a step."""
     values = TypedValues(f"the tool call {key!r}")
@@ -245,11 +252,24 @@ async def _run_tool_step(
         _note_result(result)
         return values.dump(result)
 
+    async def wrapped_attempt() -> dict[str, Any]:
+        # `TypedValues` reads this as the result itself, whatever is added to it.
+        return {"$": "packed", "value": ["json", await attempt()]}
+
+    async def attempt_with_state(state: ToolState) -> Any:
+        wrapped = await state.record(wrapped_attempt)
+        _, result = wrapped["value"]
+        has_same_key = isinstance(result, dict) and PATCHES in result
+        return wrapped if PATCHES in wrapped or has_same_key else result
+
     # Record the start, or a replay that takes another path would overlook an interrupted effect.
     record_start = ctx.step._with(cleanup=bool(options.get("cleanup")), changes_files=False)  # noqa: SLF001 - internal API
     await with_summary(record_start, RECORD)(START + key, _nothing)
     step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
-    return values.load(await with_summary(ctx.step, summary).options(**options)(key, attempt))
+    step = with_summary(ctx.step, summary).options(**options)
+    if state is None:
+        return values.load(await step(key, attempt))
+    return values.load(await state.restore(ctx, step(key, attempt_with_state, state)))
 
 
 def _note_result(result: Any) -> None:

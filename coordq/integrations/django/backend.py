@@ -32,13 +32,13 @@ from coordq.work.handlers import run_control, sending
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.default_client import get_client
+from coordq.work.journal.model import StepRecord
 from coordq.work.tasks import model
 from coordq.work.tasks.enqueue_hooks import OutgoingTask
-from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK
 from coordq.work.tasks.options.model import DEFAULTS, FunctionName
 from coordq.work.tasks.stored_error import TRACEBACK_MAX, message_of, short_message, short_traceback
-from coordq.work.tasks.values.type_codec import check_json
+from coordq.work.values.type_codec import check_json
 
 if TYPE_CHECKING or django.VERSION >= (6,):
     from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals, task_backends

@@ -13,10 +13,10 @@ from django.dispatch import receiver
 
 from coordq.base import features, inline
 from coordq.base.durations import Duration
-from coordq.base.settings import get, get_replacement
+from coordq.base.settings import get
 from coordq.base.wording import did_you_mean
 from coordq.connection import check_consensus_url
-from coordq.engine.redis_url import parse
+from coordq.engine.redis_url import mask_password, parse
 from coordq.errors import CoordqError, InvalidOption
 from coordq.work.handlers.default_client import forget_clients
 
@@ -64,7 +64,19 @@ def read_settings() -> dict[str, Any]:
         raise InvalidOption("COORDQ['NAMESPACE'] and ns= in the URL are both set: remove one.")
     values = {key: configured.get(key, default) for key, (default, _, _) in _KEYS.items()}
     # A worker's --url and --namespace take precedence, even in processes that its handlers start.
-    return values | {key: get_replacement(key, values[key]) for key in EXPORTED}
+    return values | {key: _as_in_worker(key, values[key]) for key in EXPORTED}
+
+
+def _as_in_worker(key: str, value: str | None) -> str | None:
+    """Returns a setting's value, or the value with which a worker has replaced it."""
+    if value is None or get(f"REPLACED_{key}") not in {value, mask_password(value)}:
+        return value
+    replacement = get(key)
+    if key == "URL" and (new := parse(replacement)).has_hidden_password:
+        own = parse(value)
+        if (own.database, own.namespace) == (new.database, new.namespace):
+            return value  # The worker has only normalized the URL, and hidden its password.
+    return replacement
 
 
 def connect_options() -> dict[str, Any]:

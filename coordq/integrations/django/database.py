@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.conf import settings
@@ -18,7 +18,6 @@ from coordq.base import inline
 from coordq.errors import Refused
 from coordq.work.tasks.control_exceptions import Reject
 
-T = TypeVar("T")
 _inherited: Final[list[object]] = []
 """The database connections that a forked process has inherited.
 
@@ -26,7 +25,7 @@ They are kept referenced, because garbage collection would close them for the pa
 """
 
 
-def call_in_thread(call: Callable[[], T]) -> T:
+def call_in_thread[T](call: Callable[[], T]) -> T:
     """Calls a function, and closes old database connections before and after the call."""
     close_old_connections()
     try:
@@ -100,7 +99,7 @@ def refuse_isolation_in_tests(task: str) -> None:
         )
 
 
-async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
+async def with_own_thread[T](run: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Runs an async handler with its own thread for `sync_to_async` and the async ORM.
 
     The thread is started only when needed. This works like `async with ThreadSensitiveContext()`,

@@ -16,8 +16,7 @@ from django.utils.module_loading import import_string, module_has_submodule
 from coordq.base import settings
 from coordq.errors import invalid_agent
 from coordq.integrations.django.conf import EXPORTED, read_settings
-from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.agent_search import imported_agents
+from coordq.work.handlers.agent import Agent, imported_agents
 
 
 def set_up() -> None:
@@ -31,7 +30,9 @@ def set_up() -> None:
         django.setup()
     values = read_settings()
     for key in EXPORTED:
-        if values[key] not in {None, settings.get(key)}:
+        in_use = settings.get(key)
+        # A URL with a hidden password comes from a worker, which has made this check itself.
+        if values[key] not in {None, in_use} and "***" not in (in_use or ""):
             raise invalid_agent(
                 f"COORDQ[{key!r}] is set in Django's settings, which are read too late here: use "
                 f"`manage.py coordq`, or set the variable COORDQ_{key} to the same value."

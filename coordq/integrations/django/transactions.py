@@ -3,26 +3,36 @@
 A pending task has one `on_commit` callback on each database with an open transaction, and is sent
 when the last callback has run. Django has no rollback hook and just discards the callbacks, so a
 `weakref.finalize` on each callback detects the rollback.
+
+The task is also written to the outbox, in the transaction that commits last. Django does not say
+which one that is, so the row is added once only one of the transactions is still open.
 """
 
 from __future__ import annotations
 
 import logging
 import weakref
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
-from django.db import connections, transaction
+from django.db import Error, connections, transaction
 
 from coordq.base import inline
 from coordq.base.import_hooks import once
+from coordq.base.settings import pinned
+from coordq.engine import dry_run
 from coordq.engine.deadline import limit_calls
 from coordq.errors import RedisUnreachable, Refused
+from coordq.integrations.django import outbox
 from coordq.work.handlers.default_client import get_client
+from coordq.work.handlers.repeats import describe_task, outgoing, repeated_task
 from coordq.work.handlers.sending import inherited_transaction_marker
 from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.task_builder import with_content_digest
 
 if TYPE_CHECKING:
     from coordq.work.handlers.sending import AfterEnqueue
@@ -37,6 +47,8 @@ AFTER_OUTAGE_S: Final = 0.25
 Once one of the transaction's tasks has found Redis unreachable, the others use this timeout.
 """
 
+_callers_depths: Final[ContextVar[dict[str, int] | None]] = ContextVar("depths", default=None)
+"""How many atomic blocks were open on each database when an InlineRunner began to run tasks."""
 _log: Final = logging.getLogger("coordq.django")
 
 
@@ -48,6 +60,10 @@ class _Commit:
 
     has_happened = False
     is_redis_down = False
+    tasks_left = 0
+    """The number of tasks whose callbacks have neither run nor been discarded."""
+    error: Exception | None = None
+    """The first failure to send a task that is in no outbox."""
 
     def __call__(self) -> None:
         self.has_happened = True
@@ -57,18 +73,37 @@ class PendingTask:
     """A task that has been checked and serialized, and waits for transactions to commit."""
 
     def __init__(
-        self, task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue, *, commits: int
+        self, task: OutgoingTask, callers_api: Any, after_enqueue: AfterEnqueue, busy: list[Any]
     ) -> None:
-        tasks = get_client().tasks
-        self._request, self._send = tasks._prepare(task.name, task.arguments, task.options)
-        tasks._catalog.warn_if_undeclared(task.name)
+        self._client = get_client()
+        self._task = self._client.tasks._prepare(task.name, task.arguments, task.options)
+        self._request = self._task.request
+        self._client.tasks._catalog.check_default_url(task.name)
         self._callers_api = callers_api
         """The caller's `client.tasks`, which decides whether the handle is sync or async."""
         self._after_enqueue = after_enqueue
-        self._commits_left = commits
+        self._uncommitted = {connection.alias for connection in busy}
+        self._outboxes = {connection.alias for connection in busy if _uses_outbox(connection)}
+        self._row: tuple[str, str] | None = None
+        """The database and the ID of the task's row in the outbox."""
+        self._is_left_to_workers = False
         self._result: EnqueueResult | None = None
         self._error: Exception | None = None
         """The reason why the task will never be enqueued, if any."""
+        # A replay has to be recognized now, because the caller may store the ID before the commit.
+        self._call = outgoing([self._request], describe_task)
+        self.is_repeat = self._call is not None and not self._call.positions
+        """Whether an earlier run of the calling task has committed this task."""
+        if self._call and self.is_repeat:
+            (self._result,) = self._call.complete([], repeated_task)
+            return
+        if self._call:  # The digest marks the request as identified, so it is not compared again.
+            self._add_digest()
+        self._add_row_to_last_transaction()
+
+    def _add_digest(self) -> None:
+        request = with_content_digest(self._request, is_provisional=True)
+        self._task = self._task._replace(request=request)
 
     def __str__(self) -> str:
         return f"Task {self._request.template.spec.name!r}"
@@ -88,12 +123,19 @@ class PendingTask:
     def enqueued(self) -> EnqueueResult:
         """Returns the enqueue result, or raises the error that prevented the enqueue.
 
-        Raises Refused if the transaction is still open or was rolled back.
+        Raises Refused if the transaction is still open or was rolled back, or if the task is
+        waiting in the outbox.
         """
         if self._error is not None:
             raise self._error
         if self._result is not None:
             return self._result
+        if self._is_left_to_workers:
+            raise Refused(
+                f"{self} could not be sent to Redis after the commit. It is in the outbox, from "
+                "which a worker will enqueue it. Do not enqueue it again.",
+                code="in-outbox",
+            )
         reason = ""
         if self._request.template.spec.unique:
             reason = " The task has a unique key, so its id is not known yet either."
@@ -104,34 +146,98 @@ class PendingTask:
             code="not-committed",
         )
 
-    def on_commit(self, commit: _Commit) -> None:
+    def on_commit(self, alias: str, commit: _Commit) -> None:
         """Records that a transaction has committed.
 
         The task may be waiting for several transactions. It is enqueued once all have committed.
         """
-        self._commits_left -= 1
-        if self._commits_left or self._error is not None:
+        self._uncommitted.remove(alias)
+        if self._error is not None:
+            return
+        if self._uncommitted:
+            self._add_row_to_last_transaction()
             return
         try:
             with limit_calls(AFTER_OUTAGE_S) if commit.is_redis_down else nullcontext():
-                self._result = self._send()
-        except Exception as error:  # noqa: BLE001 - the handle raises it
-            # Log the error instead of raising it. Raising would make Django skip the remaining
-            # `on_commit` callbacks, and fail a request whose transaction has already committed.
-            message = "%s (%s) could not be enqueued after its transaction had committed"
-            _log.exception(message, self, self._request.id)
-            self._error = error
-        commit.is_redis_down = isinstance(self._error, RedisUnreachable)
-        if self._result is not None:
-            self._after_enqueue(self.handle())
+                self._result = self._client.tasks._enqueue_prepared(self._task)
+        except Exception as error:  # noqa: BLE001 - the transaction's other tasks are still sent
+            commit.is_redis_down = isinstance(error, RedisUnreachable)
+            self._on_failed_send(error, commit)
+            return
+        commit.is_redis_down = False
+        self._note_send(self._result)
+        self._delete_row()
+        if not self._row:
+            outbox.release_id(self._client.engine, self._task)
+        self._after_enqueue(self.handle())
 
-    def on_drop(self, commit: _Commit) -> None:
-        """Marks the task as never enqueued, because Django discarded one of its callbacks."""
+    def _note_send(self, result: EnqueueResult) -> None:
+        if self._call:
+            self._call.complete([result], repeated_task)
+
+    def _leave_to_workers(self) -> None:
+        self._is_left_to_workers = True
+        self._note_send(EnqueueResult(self._request.id))
+
+    def _on_failed_send(self, error: Exception, commit: _Commit) -> None:
+        is_requested = outbox.is_requested_refusal(self._task, error)
+        if self._row and not is_requested:
+            _log.warning("%s (%s) waits in the outbox: %s", self, self._request.id, error)
+            self._leave_to_workers()
+            return
+        message = "%s (%s) could not be enqueued after its transaction had committed"
+        _log.error(message, self, self._request.id, exc_info=error)
+        self._error = error
+        self._delete_row()
+        if not is_requested and commit.error is None:
+            error.add_note(
+                f"The transaction has committed, but {self} was not enqueued. To keep such tasks, "
+                f"add {outbox.APP!r} to INSTALLED_APPS and run `manage.py migrate`."
+            )
+            commit.error = error
+
+    def on_drop(self, alias: str, commit: _Commit) -> None:
+        """Records that Django has discarded one of the task's callbacks."""
+        commit.tasks_left -= 1
         cause = "its transaction was rolled back"
         if commit.has_happened:
+            self._uncommitted.remove(alias)
+            self._add_row_to_last_transaction()
+            if self._row:
+                self._leave_to_workers()
+                return
             cause = "an earlier on_commit callback raised, so Django skipped the others"
             _log.error("%s was not enqueued, because %s", self, cause)
+        elif self._row and self._row[0] != alias:
+            self._delete_row()
         self._error = Refused(f"{self} was not enqueued, because {cause}.", code="rolled-back")
+
+    def _add_row_to_last_transaction(self) -> None:
+        """Writes the task to the outbox, if only one transaction with an outbox is still open."""
+        candidates = self._outboxes & self._uncommitted
+        if self._row or self._error or len(candidates) != 1:
+            return
+        (alias,) = candidates
+        if not connections[alias].needs_rollback:
+            # A worker may send the row long after the task has ended, if the row was not deleted.
+            self._add_digest()
+            self._row = alias, outbox.add(alias, self._client.namespace, self._task)
+
+    def _delete_row(self) -> None:
+        if self._row:
+            with suppress(Error):  # A worker then deletes the row.
+                outbox.delete(*self._row)
+                self._row = None
+
+
+def _uses_outbox(connection: Any) -> bool:
+    """Returns whether tasks are written to the outbox in a connection's open transaction."""
+    # A real worker must not find the tasks of a test, a rehearsal or a replay check. A test would
+    # also count the additional queries.
+    is_test = inline.runner is not None or connection.atomic_blocks[0]._from_testcase
+    if is_test or pinned or dry_run.current() or connection.needs_rollback:
+        return False
+    return outbox.is_usable(connection.alias)
 
 
 class PendingHandle:
@@ -155,15 +261,23 @@ class PendingHandle:
 class _Callback:
     """The `on_commit` callback of one task on one database."""
 
-    def __init__(self, task: PendingTask, commit: _Commit) -> None:
+    def __init__(self, task: PendingTask, connection: Any) -> None:
         self._task = task
-        self._commit = commit
-        self._on_drop = weakref.finalize(self, task.on_drop, commit)
+        self._alias = connection.alias
+        self._commit = _commit_of(connection)
+        self._commit.tasks_left += 1
+        self._on_drop = weakref.finalize(self, task.on_drop, self._alias, self._commit)
         self._on_drop.atexit = False
 
     def __call__(self) -> None:
-        if self._on_drop.detach():  # Act only once, since a test may rerun captured callbacks.
-            self._task.on_commit(self._commit)
+        if not self._on_drop.detach():  # Act only once, since a test may rerun captured callbacks.
+            return
+        commit = self._commit
+        commit.tasks_left -= 1
+        self._task.on_commit(self._alias, commit)
+        # Raise only after the last task, because Django then skips the remaining callbacks.
+        if commit.error is not None and not commit.tasks_left:
+            raise commit.error
 
 
 class _EarlierSavepoints:
@@ -196,14 +310,14 @@ def send_on_commit(
         InvalidInput: The task's arguments or options are not valid.
     """
     busy = _connections_in_transaction()
-    if not busy or not getattr(settings, "COORDQ", {}).get("ENQUEUE_ON_COMMIT", True):
+    if not busy or not outbox.is_enabled():
         return None
     for connection in busy:
         _refuse_manual_transaction(connection, task)
         _refuse_inherited_transaction(connection, task)
-    pending = PendingTask(task, callers_api, after_enqueue, commits=len(busy))
-    for connection in busy:
-        callback = _Callback(pending, _commit_of(connection))
+    pending = PendingTask(task, callers_api, after_enqueue, busy)
+    for connection in () if pending.is_repeat else busy:
+        callback = _Callback(pending, connection)
         # Register the callback directly, with our own set of savepoints. Django's `on_commit`
         # tracks only the savepoints of atomic blocks, so its callbacks survive a rollback to a
         # manually created savepoint.
@@ -261,8 +375,27 @@ def _refuse_inherited_transaction(connection: Any, task: OutgoingTask) -> None:
 
 
 def has_open_transaction() -> bool:
-    """Returns whether this thread is inside a transaction of the application."""
-    return any(not _is_only_in_test_case(one) for one in _connections_in_transaction())
+    """Returns whether the running task has opened a transaction in this thread."""
+    depths = _callers_depths.get() or {}
+    return any(
+        _depth(connection) > depths.get(connection.alias, 0)
+        if connection.in_atomic_block
+        else _has_begun(connection.connection)
+        for connection in _connections_in_transaction()
+    )
+
+
+def _has_begun(native: Any) -> bool:
+    """Asks a driver without autocommit whether a transaction is open. True if it cannot say."""
+    answers = (
+        getattr(native, "in_transaction", None),  # SQLite
+        getattr(getattr(native, "info", None), "transaction_status", None),  # Postgres: 0 is idle
+    )
+    return next((bool(answer) for answer in answers if answer is not None), True)
+
+
+def _depth(connection: Any) -> int:
+    return sum(not block._from_testcase for block in connection.atomic_blocks)
 
 
 def _commit_of(connection: Any) -> _Commit:
@@ -280,6 +413,17 @@ def _commit_of(connection: Any) -> _Commit:
 
 
 # -- Support for tests that use an InlineRunner ----------------------------------------------------
+
+
+@contextmanager
+def inside_callers_transactions() -> Iterator[None]:
+    """Keeps `has_open_transaction` from counting the transactions that are open now.
+
+    An InlineRunner may run a task inside its caller's transaction, which a worker would not.
+    """
+    depths = {one.alias: _depth(one) for one in _connections_in_transaction()}
+    with _callers_depths.set(depths):
+        yield
 
 
 @once

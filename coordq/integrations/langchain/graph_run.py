@@ -34,14 +34,15 @@ from coordq.integrations.agent_core.agent_steps import ModelOptions, numbered_ke
 from coordq.integrations.agent_core.bridge import as_async
 from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context, is_on_handler_loop
-from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
-from coordq.work.handlers.replay.run import DurableRun
-from coordq.work.handlers.replay.sections import PARALLEL
-from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.handlers.spawn import value_digest
-from coordq.work.tasks.journal.model import STEP, Entry, step_name
-from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.journal.model import STEP, Entry
+from coordq.work.journal.summary import RECORD, StepSummary
+from coordq.work.replay.current import find_task_context, is_on_handler_loop
+from coordq.work.replay.identity import FrameworkCall, framework_call
+from coordq.work.replay.run import DurableRun
+from coordq.work.replay.sections import PARALLEL
+from coordq.work.replay.spawn_calls import value_digest
+from coordq.work.replay.steps.steps import set_temporarily
+from coordq.work.tasks.model import step_name
 
 if TYPE_CHECKING:
     from coordq.integrations.langchain.recording import Recording
@@ -185,9 +186,8 @@ class GraphCaller:
         """
         stored = self.stored_calls
         with self.run.lock:
-            key = self.numbered(
-                f"{name[:80]}[{value_digest(without_message_ids(content))[:_HASH_LENGTH]}]"
-            )
+            content_hash = value_digest(without_message_ids(content))[:_HASH_LENGTH]
+            key = self.numbered(f"{name[:80]}[{content_hash}]")
             is_new = key not in stored
             self._has_overlap |= PARALLEL in stored
             stores_overlap = is_new and self._running_count > 0 and not self._has_overlap
@@ -257,20 +257,16 @@ def current_caller(*, is_blocking: bool = False) -> GraphCaller | None:
     if find_task_context() is not ctx:
         return None
     if is_blocking and is_on_handler_loop(ctx):
-        _note_blocked_loop(caller)
+        # On the worker's event loop, a sync call could not wait for its step.
+        advice = "Await ainvoke there, or define the task with `def` and call asyncio.run"
+        if caller.options.limits or agent_steps.has_budget(ctx):
+            raise unsupported("With a budget or limits, a call of invoke in async code", advice)
+        caller.run.warn_once(
+            "async code calls invoke of a model, tool or graph. That blocks the worker, and the "
+            f"call is repeated if its node has not finished. {advice}"
+        )
         return None
     return caller.for_current_step()
-
-
-def _note_blocked_loop(caller: GraphCaller) -> None:
-    """Reports a sync call on the worker's event loop, where it could not wait for its step."""
-    advice = "Await ainvoke there, or define the task with `def` and call asyncio.run"
-    if caller.options.limits or agent_steps.has_budget(caller.run.ctx):
-        raise unsupported("With a budget or limits, a call of invoke in async code", advice)
-    caller.run.warn_once(
-        "async code calls invoke of a model, tool or graph. That blocks the worker, and the call "
-        f"is repeated if its node has not finished. {advice}"
-    )
 
 
 async def store_record(

@@ -33,6 +33,7 @@ from coordq.integrations.langchain.graph_run import (
     current_caller,
     settings_of,
 )
+from coordq.integrations.langchain.guardrails import has_guardrail
 from coordq.integrations.langchain.models import ModelCall
 from coordq.integrations.langchain.nodes import run_node
 from coordq.integrations.langchain.recording import note_store_operations
@@ -161,6 +162,9 @@ async def _starting_graph(
     naming = caller.sub_run(ctx, graph.get_name(), content)
     async with nullcontext(caller) if graph is caller.graph else naming as inner:
         inner.graph = graph
+        # A function in a chain may call an agent that the run could not see at its start.
+        if inner.options.emit is None and has_guardrail(graph):
+            inner.options = replace(inner.options, emit=False)
         config = config or {}
         yield {**config, "configurable": {**config.get("configurable", {}), _GRAPH_CALLER: inner}}
 

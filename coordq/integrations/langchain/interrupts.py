@@ -17,8 +17,8 @@ from coordq.integrations.agent_core.agent_events import emit_approval
 from coordq.integrations.agent_core.agent_steps import short_key
 from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.integrations.langchain.graph_run import GraphCaller
-from coordq.work.tasks.journal.model import step_name
-from coordq.work.tasks.journal.summary import RECORD
+from coordq.work.journal.summary import RECORD
+from coordq.work.tasks.model import step_name
 
 
 class InterruptCall(NamedTuple):

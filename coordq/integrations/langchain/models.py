@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from langchain_core.exceptions import ModelError
+from langchain_core.exceptions import IncompleteStreamError, ModelError
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import (
     AIMessage,
@@ -21,28 +21,28 @@ from langchain_core.runnables import ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from coordq.errors import BudgetExceeded
-from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core import agent_steps, finish_reasons, provider_errors
 from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_core.bridge import interruptible
 from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
 from coordq.integrations.agent_core.stored_values import TypedValues
 from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.tasks.journal.model import Entry
-from coordq.work.tasks.journal.summary import StepSummary
+from coordq.work.journal.model import Entry
+from coordq.work.journal.summary import StepSummary
+from coordq.work.replay.errors.final_errors import mark_final
 
 _MODEL: Final = "model"
 _OUTPUT_SCHEMAS: Final = ("ls_structured_output_format", "response_format", "response_json_schema")
 _FINISH_FIELDS: Final = (
-    "normalized_finish_reason",
     "finish_reason",
     "stop_reason",
     "stopReason",
     "done_reason",
+    "normalized_finish_reason",
 )
-_SEND_FINISH_REASON: Final = ("anthropic", "google_genai")
-"""The providers that always say why an answer has ended. LangChain checks OpenAI and Bedrock."""
+_SEND_FINISH_REASON: Final = ("langchain_openai", "langchain_anthropic", "langchain_google_genai")
+"""The packages whose streams must say why they have ended. That of Bedrock checks it by itself."""
 _ANSWERS: Final = TypedValues("the model")
 
 
@@ -102,7 +102,10 @@ class ModelCall:
 
     async def _step(self, key: str) -> Any:
         limits = self.caller.options.limits
-        estimate = self._estimate() if limits else 0
+        estimate = 0
+        if limits:
+            max_tokens = agent_steps.max_tokens_in(vars(self.model) | self.settings)
+            estimate = agent_steps.estimate_tokens(self._sent(), max_tokens)
         name = getattr(self.model, "model_name", None) or getattr(self.model, "model", "")
         step = with_summary(self.ctx.step, StepSummary("model", str(name), self.caller.node))
         with self.caller.run.as_framework_call(is_model=True):
@@ -110,44 +113,54 @@ class ModelCall:
                 step, key, self._attempt, limits=limits, estimate=estimate
             )
 
-    def _estimate(self) -> int:
-        max_tokens = agent_steps.max_tokens_in(vars(self.model) | self.settings)
-        return agent_steps.estimate_tokens(
-            [without_message_ids(self._prompt()), self.settings], max_tokens
-        )
+    def _sent(self) -> object:
+        return [without_message_ids(self._prompt()), self.settings]
 
     async def _attempt(self) -> Any:
         emits_events = self._emits_events()
         if emits_events:
             await emit_results(self.caller.run, self.ctx, self._prompt())
         try:
-            answer = await agent_steps.ask_provider(self._ask())
+            answer = await provider_errors.ask_provider(self._ask())
         except ModelError as error:
             if not error.is_retryable:
                 mark_final(error)
-            raise
-        is_cut_off = self._finish_reason(answer) in agent_steps.CUT_OFF_REASONS
-        tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
-        name = answer.response_metadata.get("model_name")
-        note_answer(name, str(answer.text), [call["name"] for call in answer.tool_calls], tokens)
-        self.caller.options.spend(answer, model=name, tokens=tokens)
-        # LangChain completes half a JSON text, so the arguments of such a call look valid.
-        if is_cut_off and (answer.tool_calls or answer.invalid_tool_calls):
-            raise mark_final(ValueError(agent_steps.CUT_OFF_CALL))
+            if not (answer := self._whole_answer_in(error)):
+                raise
+        self._spend(answer)
+        finish_reasons.check_ending(
+            *map(answer.response_metadata.get, _FINISH_FIELDS),
+            has_text=bool(answer.text),
+            # LangChain completes half a JSON text, so the arguments of such a call look valid.
+            has_calls=bool(answer.tool_calls or answer.invalid_tool_calls),
+            cut_off=ValueError,
+        )
         for call in answer.tool_calls if emits_events else ():
             await emit_tool_call(self.ctx, call["id"], call["name"], call["args"])
         return _ANSWERS.dump(answer)
 
-    def _finish_reason(self, answer: AIMessage) -> str | None:
-        """Returns why the answer has ended. Raises ConnectionError if its stream broke off."""
-        facts = answer.response_metadata
-        reason = next((str(facts[name]) for name in _FINISH_FIELDS if facts.get(name)), None)
-        # Gemini answers a blocked prompt with feedback only.
-        is_expected = facts.get("model_provider") in _SEND_FINISH_REASON
-        is_expected &= "prompt_feedback" not in facts
-        if not reason and is_expected and self.model.require_finish_signal is not False:
-            raise ConnectionError(agent_steps.ENDED_EARLY)
-        return reason
+    def _whole_answer_in(self, error: ModelError) -> Any:
+        """Returns the answer of a stream that has no finish reason, if it is complete anyway."""
+        if not isinstance(error, IncompleteStreamError) or self.model.require_finish_signal:
+            return None
+        answer: Any = error.raw_message
+        # OpenAI's API sends the usage last. Gemini answers a blocked prompt with feedback only.
+        has_last_chunk = answer and hasattr(self.model, "root_client") and answer.usage_metadata
+        if has_last_chunk or (answer and "prompt_feedback" in answer.response_metadata):
+            return message_chunk_to_message(answer)
+        return None
+
+    def _spend(self, answer: AIMessage) -> None:
+        name = answer.response_metadata.get("model_name")
+        tokens = answer.usage_metadata["total_tokens"] if answer.usage_metadata else 0
+        if not tokens:
+            content = [answer.content, answer.tool_calls]
+            sent, answered = agent_steps.estimate_usage(name, self._sent(), content)
+            tokens = sent + answered
+            usage = {"input_tokens": sent, "output_tokens": answered, "total_tokens": tokens}
+            answer = answer.model_copy(update={"usage_metadata": usage})
+        note_answer(name, str(answer.text), [call["name"] for call in answer.tool_calls], tokens)
+        self.caller.options.spend(answer, tokens)
 
     def _emits_events(self) -> bool:
         return self.caller.options.events and self._is_user_facing()
@@ -160,8 +173,8 @@ class ModelCall:
     async def _ask(self) -> Any:
         # Call the base class, since the model's own method has already prepared the arguments.
         request = _for_one_request(self.model), self.messages, self.config
-        # LangChain skips a model's cache for streams.
-        if self.caller.options.emit and self._is_user_facing() and not self.model.cache:
+        wants_stream = self.caller.options.emit is not False and self._is_user_facing()
+        if wants_stream and not self.model.cache:  # LangChain skips a model's cache for streams.
             return await self._stream(*request)
         if self.is_blocking:
             (answer,) = interruptible(self.ctx, self._invoke_lazily(*request))
@@ -217,10 +230,13 @@ def _for_one_request(model: Any) -> Any:
     # other than OpenAI's.
     if getattr(model, "stream_usage", False) is None:
         changes["stream_usage"] = True
-    # Make ChatOpenAI check that a stream has finished. With third-party servers, it would otherwise
+    # Make the model check that a stream has finished. With third-party servers, it would otherwise
     # accept a truncated stream as a complete answer.
-    if hasattr(model, "root_client") and getattr(model, "require_finish_signal", False) is None:
+    packages = {kind.__module__.partition(".")[0] for kind in type(model).__mro__}
+    if model.require_finish_signal is None and not packages.isdisjoint(_SEND_FINISH_REASON):
         changes["require_finish_signal"] = True
+    if "langchain_aws" in packages:
+        provider_errors.stop_boto_retries(getattr(model, "client", None))
     if hasattr(model, "max_retries") and "max_retries" not in model.model_fields_set:
         changes["max_retries"] = 0
         # langchain-openai has already created its SDK clients with the old `max_retries`. Replace

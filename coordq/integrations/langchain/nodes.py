@@ -1,10 +1,11 @@
 """Runs each node of a graph as a section, so that a replay skips the node once it has finished.
 
-A node cannot be a step, because it may wait. See `work/handlers/replay/sections.py`.
+A node cannot be a step, because it may wait. See `work/replay/sections.py`.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, is_dataclass, replace
@@ -16,34 +17,38 @@ from langgraph.channels import UntrackedValue
 from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 from langgraph.runtime import Runtime
 from langgraph.types import PregelExecutableTask
 
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.bridge import call_blocking, on_worker_loop
+from coordq.integrations.agent_core.skipped_tools import dump_tools, restore_tools
 from coordq.integrations.agent_core.snapshots import members_of
-from coordq.integrations.agent_core.tool_state import ToolChanges, ValuesWithoutSecrets
+from coordq.integrations.agent_core.tool_objects import changes_inside
+from coordq.integrations.agent_core.tool_state import (
+    ToolChanges,
+    ValuesWithoutSecrets,
+    hold_if_lost,
+)
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import GraphCaller, settings_of, store_record
 from coordq.integrations.langchain.interrupts import InterruptCall
 from coordq.integrations.langchain.private_names import state_of_tools, with_answers
 from coordq.integrations.langchain.recording import EmittingWriter, Recording, finish_emitting
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.work.handlers.replay.errors.final_errors import unrepairable_cause
-from coordq.work.handlers.replay.errors.stored_exceptions import (
-    dump_exception,
-    load_exception,
-    loaded_class,
-)
-from coordq.work.handlers.replay.identity import Occurrences
-from coordq.work.handlers.replay.observer import observers
-from coordq.work.handlers.replay.sections import END, PAUSE, Section
-from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.journal.summary import RECORD, StepSummary
+from coordq.work.replay.errors.final_errors import unrepairable_cause
+from coordq.work.replay.errors.stored_exceptions import dump_exception, load_exception, loaded_class
+from coordq.work.replay.identity import Occurrences
+from coordq.work.replay.observer import observers
+from coordq.work.replay.sections import END, PAUSE, Section
 from coordq.work.tasks.stored_error import stored_message
 
 _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
 _HAND_OVER: Final = "<hand-over>"
+_TOOLS: Final = "tool_changes"
 _FAILED_TRY: Final = {"failed": True}
 
 
@@ -75,7 +80,7 @@ async def run_node(
         return [*writes, result if is_function else None]
 
     config = _with_emitting_writer(task.config)
-    node = NodeRun(outer, ctx, key, f"the node {task.name!r}", state, config, execute)
+    node = NodeRun(outer, ctx, key, f"the node {task.name!r}", state, config, execute, runnable)
     declared = getattr(outer.graph, "nodes", {}).get(task.name)
     node.stores_errors = bool(declared and declared.error_handler_node)
     node.summary = RECORD if task.name == START else StepSummary("node", task.name)
@@ -170,6 +175,8 @@ class NodeRun:
     config: Any
     execute: Callable[[Any], Awaitable[list[Any]]]
     """Runs the code with a config, and returns the values to store."""
+    code: object = None
+    """The runnable or the tool that `execute` calls."""
     stores_errors: bool = False
     """Whether the graph handles the node's error and continues, so a replay has to get it too."""
     summary: StepSummary = RECORD
@@ -211,7 +218,8 @@ class NodeRun:
                 self._warn(f"The class {missing} is not loaded. Define or import it in a module.")
                 return await self._execute(stores_record=False)
             for name, changes in self._changes.items():
-                changes.apply(record.get(name, ()))
+                await hold_if_lost(self.ctx, self.place, changes.apply(record.get(name, ())))
+            await restore_tools(self.ctx, record.get(_TOOLS, []), self._roots)
             self.is_stored = True
             results = {key: await self._read(key) for key in record.get("uses", ())}
             values = self._recording.restore(record, results)
@@ -247,8 +255,7 @@ class NodeRun:
     async def _hand_over_if_due(self) -> None:
         """Leaves the node to another worker if this one is shutting down, as with a new step."""
         run = self.outer.run
-        is_top_level = self._section.step is None
-        if run.durable_run.hand_over.is_due and is_top_level and run.handling is None:
+        if run.durable_run.hand_over.applies_to_node(self._section) and run.handling is None:
             with run.as_framework_call():
                 await self.ctx.step(_HAND_OVER, dict)  # This ends the run, and stores nothing.
 
@@ -285,9 +292,10 @@ class NodeRun:
         return values
 
     async def _execute_until_answered(self) -> list[Any]:
+        self._section.has_run_code = self._has_own_code
         while True:
             try:
-                return await self.execute(with_answers(self.config, self._answers))
+                return await self.execute(self._config_with_answers())
             except GraphInterrupt as pause:
                 question = interrupts.value_of(pause)
             finally:
@@ -295,6 +303,27 @@ class NodeRun:
             await self._pause({"question": question})
             # Only a FakeContext gets here. A real approval suspends the task.
             self._start_again()
+
+    @property
+    def _has_own_code(self) -> bool:
+        """Whether starting again would repeat code of the application, outside inner nodes."""
+        return not isinstance(self._caller.graph, ToolNode | Pregel)
+
+    @property
+    def _roots(self) -> list[object]:
+        """The values through which the node's code can reach objects that outlive the node."""
+        return [self.code, runtime_of(self.config).context, roots_of(self.config), self.state]
+
+    def _config_with_answers(self) -> Any:
+        """Tells the section which answers are unused, since code before those has run before."""
+        section, indexes = self._section, itertools.count()
+        section.unused_answers = len(self._answers)
+
+        def count() -> int:
+            section.unused_answers = max(0, section.unused_answers - 1)
+            return next(indexes)
+
+        return with_answers(self.config, self._answers, count)
 
     def _start_again(self) -> None:
         self._caller.start_again()
@@ -319,10 +348,14 @@ class NodeRun:
         if self.obstacle:
             self._warn(self.obstacle)
             return
+        # Such a node may as well run again, which is the surest way to its tools' objects.
+        if not self._has_own_code and changes_inside(self._section.id):
+            return
         try:
             record = self._recording.dump(values, _NodeValues) | facts
             patches = {name: changes.add_patch() for name, changes in self._changes.items()}
-            record |= {name: found for name, found in patches.items() if found}
+            tools = {_TOOLS: dump_tools(self._section.id, self._roots)}
+            record |= {name: found for name, found in (patches | tools).items() if found}
             for observer in observers:
                 observer.on_value_stored(self.state)
             await store_record(self.ctx, END, record, with_files=True, summary=self.summary)

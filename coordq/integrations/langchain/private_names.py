@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import pkgutil
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -28,13 +29,16 @@ require_private_names(
 _SCRATCHPAD: Final[str] = pkgutil.resolve_name(_SCRATCHPAD_CONSTANT)
 
 
-def with_answers(config: Any, answers: list[Any]) -> Any:
-    """Returns a config under which the first calls of `interrupt` return these answers."""
+def with_answers(config: Any, answers: list[Any], count: Callable[[], int] | None = None) -> Any:
+    """Returns a config under which the first calls of `interrupt` return these answers.
+
+    Each call of `interrupt` gets its index from `count`.
+    """
     entries = dict(config["configurable"])
     if _SCRATCHPAD in entries:
-        counter = itertools.count().__next__
+        count = count or itertools.count().__next__
         scratchpad = entries[_SCRATCHPAD]
-        entries[_SCRATCHPAD] = replace(scratchpad, resume=list(answers), interrupt_counter=counter)
+        entries[_SCRATCHPAD] = replace(scratchpad, resume=list(answers), interrupt_counter=count)
     return {**config, "configurable": entries}
 
 

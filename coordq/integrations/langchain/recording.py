@@ -23,7 +23,7 @@ from pydantic_core import to_jsonable_python
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.masking import mask_fields
+from coordq.base.masking import find_secrets
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_core.agent_steps import short_key, unsupported
 from coordq.integrations.agent_core.bridge import BlockingContext, call_blocking
@@ -36,9 +36,9 @@ from coordq.integrations.langchain.graph_run import (
     without_message_ids,
 )
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.work.handlers.current import is_on_handler_loop
-from coordq.work.handlers.replay.observer import observers
-from coordq.work.handlers.spawn import value_digest
+from coordq.work.replay.current import is_on_handler_loop
+from coordq.work.replay.observer import observers
+from coordq.work.replay.spawn_calls import value_digest
 
 _STEP_ROOT: Final = "step "
 _INPUT_VALUE_MAX: Final = 2000
@@ -64,7 +64,9 @@ class Recording:
         self.effects: list[Any] = []
         self.has_other_store = False
         """Whether the code has written to an InMemoryStore that a replay could not find."""
-        self.state = {f"state.{name}": value for name, value in _fields_of(state).items()}
+        has_fields = is_inspected(state) and not isinstance(state, list | tuple | set)
+        fields = members_of(state) if has_fields else {"": state}
+        self.state = {f"state.{name}": value for name, value in fields.items()}
         self._caller = caller
         self._place = place
 
@@ -124,11 +126,6 @@ _unpatched_batch: Final = InMemoryStore.batch
 """The method before `hooks.install` patches it, so that a replayed write is not recorded anew."""
 
 
-def _fields_of(state: Any) -> dict[Any, Any]:
-    has_fields = is_inspected(state) and not isinstance(state, list | tuple | set)
-    return members_of(state) if has_fields else {"": state}
-
-
 def _add_effect(caller: GraphCaller, effect: Any, store: BaseStore | None = None) -> None:
     # A replay may skip any of the enclosing nodes and tools, so each of them stores the effect.
     for recording in (one.recording for one in caller.self_and_outer_callers() if one.recording):
@@ -153,7 +150,7 @@ async def first_input(caller: GraphCaller, ctx: Any, state: Any) -> Any:
     for name, value in state.items():
         with suppress(InvalidInput, RecursionError):
             dumped = {name: codec.dump(value)}
-            if type(name) is str and mask_fields(dumped, ()) == dumped:
+            if type(name) is str and not any(find_secrets(dumped)):
                 record["hashes"][name] = value_digest(without_message_ids(value))
                 record["values"] |= dumped if len(str(dumped)) <= _INPUT_VALUE_MAX else {}
     stored = await store_record(ctx, short_key(f"{caller.prefix}<input>"), record)

@@ -20,6 +20,7 @@ from langgraph.types import GraphOutput
 from coordq.base.durations import Duration
 from coordq.base.wording import warn_once
 from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.agent_steps import ModelOptions, short_key, unsupported
 from coordq.integrations.agent_core.bridge import (
     awaitable_context,
@@ -36,13 +37,14 @@ from coordq.integrations.langchain.graph_run import (
     settings_of,
     without_message_ids,
 )
+from coordq.integrations.langchain.guardrails import final_text, has_guardrail
 from coordq.integrations.langchain.models import emit_results
 from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context, is_on_handler_loop
-from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.journal.summary import RECORD, StepSummary
+from coordq.work.replay.current import find_task_context, is_on_handler_loop
 
 _log: Final = logging.getLogger("coordq.worker")
 _RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
@@ -61,7 +63,7 @@ async def arun_agent(
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
     tokens: Callable[[AIMessage], float] | None = None,
-    emit: bool = True,
+    emit: bool | None = None,
     events: bool = False,
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
@@ -82,7 +84,8 @@ async def arun_agent(
             cost is the token count.
         tokens: A function that returns how many tokens an answer takes from limits. By default,
             all its input and output tokens count.
-        emit: Whether the models' text is streamed to the task's output.
+        emit: Whether the models' text is streamed to the task's output. By default it is, but if
+            middleware checks the answer, only the final answer is emitted, once it has passed.
         events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         run_id: Tells parallel runs apart whose inputs are equal, or change from one attempt of the
             task to the next. It must be the same in every attempt.
@@ -114,7 +117,7 @@ def run_agent(
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
     tokens: Callable[[AIMessage], float] | None = None,
-    emit: bool = True,
+    emit: bool | None = None,
     events: bool = False,
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
@@ -166,7 +169,9 @@ class _Runner:
             raise unsupported("A checkpoint_id", "A run continues the latest state of its thread")
         durable_run = task_ctx._durable_run("step")  # noqa: SLF001 - internal API
         run = GraphRun(task_ctx, durable_run, self.approval_timeout, settings.get("thread_id"))
-        caller = GraphCaller(run, self.options, prefix=f"{name}/")
+        holds_text = self.options.emit is None and has_guardrail(agent)
+        options = replace(self.options, emit=False) if holds_text else self.options
+        caller = GraphCaller(run, options, prefix=f"{name}/")
         self.state = await first_input(caller, ctx, self.state)
         # LangGraph derives the IDs of the input's messages from this entry. They would be random.
         run_id = uuid5(task_ctx.uuid, f"{task_ctx.idempotency_key} {name}")
@@ -186,6 +191,8 @@ class _Runner:
         state = output.value if isinstance(output, GraphOutput) else output
         messages = state.get("messages") if isinstance(state, dict) else None
         await emit_results(run, ctx, messages if isinstance(messages, list) else ())
+        if holds_text:
+            await emit_text(ctx, final_text(state))
         return output
 
     async def _run_on_thread(self, caller: GraphCaller, ctx: Any, config: Any) -> Any:
@@ -218,7 +225,7 @@ class _Runner:
         else:
             config = ensure_config(self.config)
             key, place = caller.numbered("chain"), f"the chain {agent.get_name()!r}"
-            node = NodeRun(caller, ctx, key, place, self.state, config, execute)
+            node = NodeRun(caller, ctx, key, place, self.state, config, execute, agent)
             node.summary = StepSummary("node", agent.get_name())
             (output,) = await node.run()
         if caller.run.fatal_error is not None:

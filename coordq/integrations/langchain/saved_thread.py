@@ -11,8 +11,8 @@ from langgraph.graph.state import CompiledStateGraph
 
 from coordq.errors import Conflict
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.work.handlers.current import current_context
-from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.replay.current import current_context
+from coordq.work.replay.errors.final_errors import mark_final
 
 _STATE: Final = StoredValues("the graph's checkpointer")
 _WRITER: Final = "coordq_step"

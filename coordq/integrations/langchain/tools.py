@@ -20,15 +20,16 @@ from coordq.errors import InvalidInput
 from coordq.integrations.agent_core import agent_steps
 from coordq.integrations.agent_core.agent_steps import short_key
 from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
-from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
+from coordq.integrations.agent_core.tool_objects import ToolState
+from coordq.integrations.agent_core.tool_state import allowing_changes
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import GraphCaller
 from coordq.integrations.langchain.interrupts import InterruptCall, InterruptInTool
 from coordq.integrations.langchain.nodes import NodeRun, roots_of, runtime_of
 from coordq.integrations.langchain.private_names import with_answers
 from coordq.integrations.langchain.recording import Recording, finish_emitting
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.sections import Section
+from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.sections import Section
 
 _NO_STEP: Final = 'set its metadata to {"durable": False}'
 Execute = Callable[[Any], Awaitable[Any]]
@@ -109,9 +110,9 @@ class _ToolCall:
 
     async def run(self, tool: BaseTool | None) -> Any:
         if (getattr(tool, "metadata", None) or {}).get("durable") is False:
-            return await self._run_as_node()
+            return await self._run_as_node(tool)
         key = self.key
-        while "question" in (stored := await self._step(key)):
+        while "question" in (stored := await self._step(key, tool)):
             question = InterruptCall(*stored["question"])
             answer = await interrupts.answer(self.outer, self.ctx, question)
             if question.asker == self._first_step_id:
@@ -119,13 +120,13 @@ class _ToolCall:
             key = short_key(f"{key}, resumed")
         return self._result[0] if self._result else await self._restore(stored)
 
-    async def _run_as_node(self) -> Any:
+    async def _run_as_node(self, tool: BaseTool | None) -> Any:
         async def execute(config: Any) -> list[Any]:
             with allowing_changes(self._runtime.context, self._roots(), self._group):
                 return [await self.execute(config)]
 
         node = NodeRun(
-            self.outer, self.ctx, self.key, self._place, self.state, self.config, execute
+            self.outer, self.ctx, self.key, self._place, self.state, self.config, execute, tool
         )
         node.summary = tool_summary(self.name, self.args, self.outer.node)
         (result,) = await node.run(is_delegated=True, pending_tool=self._pending_tool)
@@ -146,14 +147,16 @@ class _ToolCall:
     def _new_recording(self, caller: GraphCaller) -> Recording:
         return Recording(caller, self._place, self.state, self._runtime.store)
 
-    async def _step(self, key: str) -> Any:
+    async def _step(self, key: str, tool: BaseTool | None) -> Any:
         context = self._runtime.context
-        changes = ToolChanges(context, self._place, _NO_STEP, self._roots(), self._group)
+        code = [tool, getattr(tool, "func", None), getattr(tool, "coroutine", None)]
+        others, group = self._roots(), self._group
+        state = ToolState(context, self._place, _NO_STEP, code, others=others, group=group)
         attempt = partial(self._attempt, is_first=key == self.key)
         step = with_summary(self.ctx.step, tool_summary(self.name, self.args, self.outer.node))
         with self.outer.run.as_framework_call():
-            run_step = partial(step, key, changes.record, attempt)
-            return await changes.restore(self.outer.step(key, run_step))
+            run_step = partial(step, key, state.record, attempt)
+            return await state.restore(self.ctx, self.outer.step(key, run_step))
 
     async def _restore(self, stored: Any) -> Any:
         if "graph_values" not in stored:
@@ -198,11 +201,7 @@ class _ToolCall:
                 note_result(str(message.text), is_error=message.status == "error")
             case _:
                 note_result(result)
-        return self._record(caller, result)
-
-    def _record(self, caller: GraphCaller, result: Any) -> Any:
         caller.results.clear()  # A replay cannot read the steps inside a finished step.
-        assert caller.recording is not None
         if caller.recording.has_other_store:
             problem = "writes to an InMemoryStore that was not passed to compile(store=...)"
             self.outer.run.warn_once(f"{self._place} {problem}. Other workers will miss that write")

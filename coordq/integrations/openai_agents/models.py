@@ -16,14 +16,15 @@ from openai.types import responses
 from openai.types.responses import Response
 
 from coordq.base.json_fields import parse_object
-from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core import agent_steps, finish_reasons, provider_errors
 from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.bridge import LoopContext
 from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
+from coordq.integrations.openai_agents.chat_completions import ChatEnding
 from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.tasks.journal.summary import StepSummary
+from coordq.work.journal.summary import StepSummary
+from coordq.work.replay.errors.final_errors import mark_final
 
 _ORIGINAL: Final = "_coordq_original"
 _FROM_DEFAULT_PROVIDER: Final = "_coordq_from_default_provider"
@@ -168,6 +169,10 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
 
 
 def _estimate(request: dict[str, Any]) -> int:
+    return agent_steps.estimate_tokens(_sent(request), request["model_settings"].max_tokens)
+
+
+def _sent(request: dict[str, Any]) -> list[Any]:
     sent = [request["system_instructions"], request["input"]]
     for tool in request["tools"]:
         if isinstance(tool, agents.FunctionTool):
@@ -176,7 +181,7 @@ def _estimate(request: dict[str, Any]) -> int:
         sent += [handoff.tool_name, handoff.tool_description, handoff.input_json_schema]
     if _is_structured(request):
         sent.append(request["output_schema"].json_schema())
-    return agent_steps.estimate_tokens(sent, request["model_settings"].max_tokens)
+    return sent
 
 
 def _is_structured(request: dict[str, Any]) -> bool:
@@ -186,7 +191,9 @@ def _is_structured(request: dict[str, Any]) -> bool:
 
 async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> Any:
     await emit_results(run, request["input"])
-    is_streamed = run.emits and not _is_structured(request)
+    is_streamed = run.emits and not run.holds_text and not _is_structured(request)
+    ending = ChatEnding()
+    model = ending.watch(model)
     answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
     # A client that outlives the task must not keep connections that belong to the task's own event
     # loop. Only under `asyncio.run` can the application create a client for that loop.
@@ -195,7 +202,7 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
         answer = run.ctx.on_worker_loop(answer)
     try:
         with tracing_to(run.trace):
-            response = await agent_steps.ask_provider(answer)
+            response = await provider_errors.ask_provider(answer)
     except agents.ModelBehaviorError as error:
         if any(words in str(error) for words in _CUT_OFF):
             # The answer was truncated at max_tokens. Do not retry, because each attempt would spend
@@ -204,10 +211,14 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
             # A truncated response reports no usage, so count the whole estimate as output.
             tokens = _estimate(request)
             usage = agents.Usage(requests=1, output_tokens=tokens, total_tokens=tokens)
-            _spend(run, model, agents.ModelResponse([], usage, None))
+            _spend(run, model, request, agents.ModelResponse([], usage, None))
         raise
-    _spend(run, model, response)
-    _check_tool_calls(request, response, is_streamed=is_streamed)
+    if is_streamed and ending.is_watched and not (ending.reasons or response.usage.total_tokens):
+        raise finish_reasons.silent_end_error(getattr(model, "model", None))
+    _spend(run, model, request, response)
+    ending.check(response.output, has_text=bool(_text_of(response)))
+    if not ending.reasons:
+        _check_tool_calls(request, response, is_streamed=is_streamed)
     for item in response.output if run.emits_events else ():
         if item.type == "function_call":
             await emit_tool_call(run.ctx, item.call_id, item.name, item.arguments)
@@ -221,7 +232,7 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
 def _check_tool_calls(
     request: dict[str, Any], response: agents.ModelResponse, *, is_streamed: bool
 ) -> None:
-    """Raises if a tool call was cut off. The SDK hides the finish reason of Chat Completions.
+    """Raises if a tool call looks cut off, for models whose finish reason cannot be seen.
 
     If the model itself has written invalid JSON, the SDK tells the model, and runs no tool.
     """
@@ -235,11 +246,11 @@ def _check_tool_calls(
         if parse_object(item.arguments) or item.arguments.strip() == "{}":
             continue
         if is_streamed and not response.usage.total_tokens:  # The usage comes last.
-            raise ConnectionError(agent_steps.ENDED_EARLY)
+            raise ConnectionError(finish_reasons.ENDED_EARLY)
         # Without arguments, the SDK would call the function with its defaults.
         lacks_arguments = not item.arguments and schemas[item.name].get("required")
         if is_at_limit or lacks_arguments:
-            raise mark_final(agents.ModelBehaviorError(agent_steps.CUT_OFF_CALL))
+            raise mark_final(agents.ModelBehaviorError(finish_reasons.CUT_OFF_CALL))
 
 
 async def emit_results(run: SdkRun, items: Any) -> None:
@@ -266,12 +277,24 @@ def _load(stored: dict[str, Any]) -> agents.ModelResponse:
     return response
 
 
-def _spend(run: SdkRun, model: agents.Model, response: agents.ModelResponse) -> None:
+def _text_of(response: agents.ModelResponse) -> str:
+    return "".join(agents.ItemHelpers.extract_text(item) or "" for item in response.output)
+
+
+def _spend(
+    run: SdkRun, model: agents.Model, request: dict[str, Any], response: agents.ModelResponse
+) -> None:
+    if not response.usage.total_tokens:
+        name = getattr(model, "model", None)
+        sent, answered = agent_steps.estimate_usage(name, _sent(request), response.output)
+        response = copy.copy(response)
+        response.usage = agents.Usage(
+            requests=1, input_tokens=sent, output_tokens=answered, total_tokens=sent + answered
+        )
     tokens = response.usage.total_tokens
-    text = "".join(agents.ItemHelpers.extract_text(item) or "" for item in response.output)
     tools = [item.name for item in response.output if item.type == "function_call"]
-    note_answer(None, text, tools, tokens)
-    run.options.spend(response, model=getattr(model, "model", None), tokens=tokens)
+    note_answer(None, _text_of(response), tools, tokens)
+    run.options.spend(response, tokens)
 
 
 async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:
@@ -281,7 +304,7 @@ async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.Mo
     if settings.include_usage is None:
         request = request | {"model_settings": replace(settings, include_usage=True)}
     items = []
-    response = None
+    final = None
     async with aclosing(model.stream_response(**request)) as events:
         async for event in events:
             if event.type == "response.output_text.delta":
@@ -289,13 +312,9 @@ async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.Mo
             elif event.type == "response.output_item.done":
                 items.append(event.item)
             elif event.type == "response.completed":
-                response = _from_stream(event.response, items)
-    if response is None:
+                final = event.response
+    if final is None:
         raise agents.ModelBehaviorError("The model's stream ended before its answer was complete.")
-    return response
-
-
-def _from_stream(final: Response, items: list[Any]) -> agents.ModelResponse:
     usage = final.usage.to_dict(warnings=False) if final.usage else {}
     response = agents.ModelResponse([], deserialize_usage({**usage, "requests": 1}), final.id)
     response.output = final.output or items  # Some providers omit the items from the final event.

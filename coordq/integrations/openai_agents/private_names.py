@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import agents
 
@@ -11,6 +11,7 @@ from coordq.integrations.agent_core.agent_steps import require_private_names
 require_private_names(
     "openai-agents",
     "agents.Handoff._agent_ref",
+    "agents.OpenAIChatCompletionsModel._fetch_response",
     "agents.run_internal.guardrails._input_guardrail_tool_gate",
     "agents.tool._FailureHandlingFunctionToolInvoker.prepare_arguments",
     # These names look public, but are listed because the top-level `agents` package does not export
@@ -25,6 +26,9 @@ require_private_names(
     "agents.usage.deserialize_usage",
     "agents.usage.serialize_usage",
 )
+
+FETCH_METHODS: Final = ("_fetch_chat_response", "_fetch_response")
+"""The methods in which `AnyLLMModel` and the SDK's other models get a provider's own answer."""
 
 
 def handoff_target(handoff: agents.Handoff[Any, Any]) -> Any:

@@ -38,6 +38,10 @@ class SdkRun:
     """
     options: ModelOptions
     emits: bool = False
+    holds_text: bool = False
+    """Whether the text of the current model call has to pass a guardrail before it is emitted."""
+    is_guarded: bool = False
+    """Whether a guardrail applies to all agents of the run."""
     emits_events: bool = False
     open_calls: list[str] = field(default_factory=list)
     """The ids of the tool calls in the model's latest response."""

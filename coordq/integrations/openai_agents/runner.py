@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import agents
 from agents import TContext
@@ -16,6 +16,7 @@ from agents.tracing.traces import NoOpTrace
 from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
 from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.bridge import find_awaitable_context
 from coordq.integrations.agent_core.run_names import start_run
@@ -30,15 +31,10 @@ from coordq.integrations.openai_agents.tools import (
     without_step,
 )
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context
-from coordq.work.handlers.replay.errors.final_errors import (
-    is_replayed,
-    mark_final,
-    mark_refuses_outcome,
-)
-from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.replay.current import find_task_context
+from coordq.work.replay.errors.final_errors import is_replayed, mark_final, mark_refuses_outcome
+from coordq.work.replay.steps.steps import set_temporarily
 
-MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 _NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]
 _NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
 _CAUSED_BY_DEPLOYS: Final = (agents.MaxTurnsExceeded, agents.ModelBehaviorError)
@@ -104,7 +100,7 @@ class DurableAgent(agents.Agent[TContext]):
         return without_step(tool)
 
 
-def _needs_instance(method: MethodT) -> MethodT:
+def _needs_instance[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
     """Makes a method raise a helpful error if it is called on the class instead of an instance.
 
     That mistake is likely, because the SDK's own `Runner.run` is a class method.
@@ -124,7 +120,8 @@ class DurableRunner:
 
     Args:
         limits: Each model call waits until these limits have room for its estimated tokens.
-        emit: Whether the model's text is streamed to the task's output. Defaults to True.
+        emit: Whether the model's text is streamed to the task's output. By default it is, but an
+            agent with a guardrail emits only its final answer, once that has passed.
         events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         cost: A function that returns how much a response costs the task's budget. By default, the
             cost is the token count.
@@ -140,7 +137,7 @@ class DurableRunner:
         self,
         *,
         limits: Sequence[str] = (),
-        emit: bool = True,
+        emit: bool | None = None,
         events: bool = False,
         cost: Callable[[agents.ModelResponse], float] | None = None,
         tokens: Callable[[agents.ModelResponse], float] | None = None,
@@ -181,16 +178,14 @@ class DurableRunner:
         if ctx is None:
             agent_steps.warn_if_in_listener(starting_agent.name)
             return await agents.Runner.run(starting_agent, input, **options)
-        async with self._start_run(ctx, starting_agent, input, run_id, options) as (
-            run,
-            durable_options,
-        ):
+        starting = self._start_run(ctx, starting_agent, input, run_id, options)
+        async with starting as (run, durable_options):
             given: Any = input
             while True:
                 with _calling_sdk(run), _translating_errors(run):
                     result = await agents.Runner.run(starting_agent, given, **durable_options)
                 if not result.interruptions:
-                    await emit_results(run, [item.raw_item for item in result.new_items])
+                    await _emit_end(run, result)
                     return result
                 given = await self._answer_interruptions(run, result)
 
@@ -229,7 +224,7 @@ class DurableRunner:
                         async for event in result.stream_events():
                             yield event
                     if not result.interruptions:
-                        await emit_results(run, [item.raw_item for item in result.new_items])
+                        await _emit_end(run, result)
                         return
                     given = await self._answer_interruptions(run, result)
 
@@ -260,7 +255,8 @@ class DurableRunner:
             with _trace_for(ctx, config, outer) as trace:
                 run = SdkRun(ctx, name, trace, self._options)
                 if outer is None:  # Agents inside guardrails and tools do not stream.
-                    run.emits = self._options.emit
+                    run.emits = self._options.emit is not False
+                    run.is_guarded = _is_guarded(starting_agent, config)
                     run.emits_events = self._options.events
                 yield run, options
         finally:
@@ -328,6 +324,20 @@ class DurableRunner:
         if decision.args is not None:
             return agent_steps.ask_for_change({"args": decision.args})
         return decision.denial
+
+
+def _is_guarded(starting_agent: agents.Agent[Any], config: agents.RunConfig) -> bool:
+    """Returns whether a guardrail may end the run after any of its agents has begun to answer."""
+    of_input = [*starting_agent.input_guardrails, *(config.input_guardrails or ())]
+    return bool(config.output_guardrails) or any(one.run_in_parallel for one in of_input)
+
+
+async def _emit_end(run: SdkRun, result: Any) -> None:
+    """Emits the last tool results, and the answer if it had to wait for the guardrails."""
+    await emit_results(run, [item.raw_item for item in result.new_items])
+    is_models_text = isinstance(result.final_output, str) and not run.open_calls
+    if run.emits and run.holds_text and is_models_text:
+        await emit_text(run.ctx, result.final_output)
 
 
 class _StreamedResult:
@@ -400,13 +410,16 @@ def _durable_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_agent(users_filter: Any, call: Any) -> Any:
-    """Rejects a model call by an agent that is not a DurableAgent.
+    """Rejects a model call by an agent that is not a DurableAgent, and notes its guardrails.
 
     This also catches an agent that was reached through a handoff.
     """
-    if current_run.get() and not isinstance(call.agent, DurableAgent):
-        what = f"The plain Agent {call.agent.name!r}"
-        raise unsupported(what, "Make it a DurableAgent", has_alternative=True)
+    if run := current_run.get():
+        if not isinstance(call.agent, DurableAgent):
+            what = f"The plain Agent {call.agent.name!r}"
+            raise unsupported(what, "Make it a DurableAgent", has_alternative=True)
+        has_guardrail = run.is_guarded or bool(call.agent.output_guardrails)
+        run.holds_text = has_guardrail and run.options.emit is None
     return users_filter(call) if users_filter else call.model_data
 
 

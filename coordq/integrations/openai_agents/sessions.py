@@ -10,7 +10,7 @@ import agents
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.step_summaries import with_summary
 from coordq.integrations.openai_agents.run import current_run
-from coordq.work.tasks.journal.summary import RECORD
+from coordq.work.journal.summary import RECORD
 
 _METHODS: Final = ("get_items", "add_items", "pop_item", "clear_session")
 

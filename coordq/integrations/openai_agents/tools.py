@@ -7,7 +7,7 @@ import copy
 import inspect
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import agents
 from agents import tool as sdk
@@ -18,17 +18,18 @@ from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_core.agent_steps import explaining_waits, unsupported
 from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
-from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
+from coordq.integrations.agent_core.tool_objects import ToolState
+from coordq.integrations.agent_core.tool_state import allowing_changes
 from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.private_names import handoff_target, input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
-from coordq.work.handlers.replay.errors.final_errors import causes
-from coordq.work.handlers.replay.steps.step_results import codec_of
-from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.replay.errors.final_errors import causes
+from coordq.work.replay.steps.step_results import codec_of
+from coordq.work.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
-from coordq.work.tasks.values import type_codec
+from coordq.work.values import type_codec
+from coordq.work.values.value_details import RESULT, restore_one, result_fields
 
-ToolT = TypeVar("ToolT", bound=agents.FunctionTool | agents.Handoff[Any, Any])
 _WITHOUT_STEP: Final = "_coordq_without_step"
 _HOSTED: Final = (
     agents.CodeInterpreterTool,
@@ -43,7 +44,7 @@ _HOSTED: Final = (
 _MEDIA: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 
 
-def without_step(tool: ToolT) -> ToolT:
+def without_step[ToolT: agents.FunctionTool | agents.Handoff[Any, Any]](tool: ToolT) -> ToolT:
     """Returns a copy of a tool or handoff that is not a step, and so runs again in each replay.
 
     Such a tool may wait, and may put any object into the run's context. It has to put its other
@@ -121,8 +122,8 @@ async def _invoke_handoff(
     # The model then decides whether to try again.
     step = run.ctx.step.options(retry_on=()) if handoff.failure_error_function else run.ctx.step
     step = with_summary(step, tool_summary(handoff.tool_name, arguments or {}))
-    changes = ToolChanges(call.context, f"the handoff {handoff.tool_name!r}", workaround)
-    stored = await changes.restore(step(run.key(handoff.tool_name), changes.record, attempt))
+    state = ToolState(call.context, f"the handoff {handoff.tool_name!r}", workaround, [invoke])
+    stored = await state.restore(run.ctx, step(run.key(handoff.tool_name), state.record, attempt))
     if "bad_arguments" in stored:
         raise agents.ModelBehaviorError(stored["bad_arguments"])
     return target
@@ -200,9 +201,10 @@ async def _invoke(
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
             step = with_summary(step, tool_summary(tool.name, arguments))
-            changes = ToolChanges(call.context, f"the tool {tool.name!r}", "add @without_step")
+            code = [getattr(tool, "__wrapped__", tool.on_invoke_tool)]
+            state = ToolState(call.context, f"the tool {tool.name!r}", "add @without_step", code)
             attempt = partial(_call_in_step, run, tool, call, arguments)
-            stored = await changes.restore(step(run.key(label), changes.record, attempt))
+            stored = await state.restore(run.ctx, step(run.key(label), state.record, attempt))
             return _load(tool, stored)
     except Suspended as end:
         durable_run = run.ctx._run  # noqa: SLF001 - internal API
@@ -275,7 +277,7 @@ def _dump(tool: agents.FunctionTool, result: Any, *, is_read_by_code: bool) -> d
         if codec := _codec(tool):
             plain = read_json(codec.dump(result))
             if codec.load(plain) == result:
-                return {"value": plain, "typed": True}
+                return {"value": plain, "typed": True, **result_fields(result)}
     parts = result if isinstance(result, list | tuple) else [result]
     if tool.output_json_schema or any(isinstance(part, _MEDIA) for part in parts):
         return {"value": to_jsonable_python(result)}
@@ -292,10 +294,11 @@ def _dump(tool: agents.FunctionTool, result: Any, *, is_read_by_code: bool) -> d
 def _load(tool: agents.FunctionTool, stored: dict[str, Any]) -> Any:
     codec = _codec(tool) if stored.get("typed") else None
     try:
-        return codec.load(stored["value"]) if codec else stored["value"]
+        value = codec.load(stored["value"]) if codec else stored["value"]
     except ValueError as error:
         raise InvalidInput(
             f"The stored result of the tool {tool.name!r} does not match its new return type. Let "
             "that type accept the old results while tasks are in flight.",
             code="result-not-json",
         ) from error
+    return restore_one(RESULT, value, stored.get("details", ""))

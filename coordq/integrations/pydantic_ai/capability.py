@@ -10,7 +10,15 @@ The journals of existing tasks contain these keys, so the format must not change
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,6 +27,7 @@ from typing import Any, Final
 import pydantic_ai as ai
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.exceptions import ContentFilterError, ModelConnectionError
 from pydantic_ai.models import Model
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.output import OutputContext
@@ -26,16 +35,20 @@ from pydantic_ai.output import OutputContext
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.errors import InvalidInput
-from coordq.integrations.agent_core import agent_steps
+from coordq.integrations.agent_core import agent_steps, finish_reasons, provider_errors
+from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.bridge import find_awaitable_context
 from coordq.integrations.agent_core.run_names import start_run
 from coordq.integrations.agent_core.step_summaries import note_answer, tool_summary, with_summary
-from coordq.integrations.agent_core.tool_state import ToolChanges, allowing_changes
+from coordq.integrations.agent_core.tool_objects import ToolState
+from coordq.integrations.agent_core.tool_state import allowing_changes
 from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.private_names import (
     CapabilityBase,
+    checks_text,
     falls_back_on,
+    function_of,
     inspects_responses,
     make_durable,
 )
@@ -43,12 +56,12 @@ from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import current_context, find_task_context
-from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.steps.steps import set_temporarily
-from coordq.work.tasks.control_exceptions import RateLimited, Suspended
-from coordq.work.tasks.journal.summary import RECORD, StepSummary
+from coordq.work.journal.summary import RECORD, StepSummary
+from coordq.work.replay.current import current_context, find_task_context
+from coordq.work.replay.errors.final_errors import is_marked_final, mark_final
+from coordq.work.replay.identity import running_task
+from coordq.work.replay.steps.steps import set_temporarily
+from coordq.work.tasks.control_exceptions import Suspended
 
 _tool_call: Final = ContextVar("coordq_tool_call", default="")
 """The prefix for the step keys of an agent that is called from inside a tool.
@@ -66,6 +79,8 @@ class CoordqDurability(CapabilityBase):
     Args:
         limits: Each model call waits until these limits have room for its estimated tokens.
         emit: Whether to stream the model's text to the task's output. Needs a streaming model.
+            By default, an agent that validates its output emits only its final answer, once that
+            has passed.
         events: Whether to also stream tool calls, their results and approvals, as AG-UI events.
         cost: A function that returns how much a response costs the task's budget. By default, the
             cost is the token count.
@@ -75,7 +90,7 @@ class CoordqDurability(CapabilityBase):
         approval_timeout: The time after which waiting for an approval raises WaitExpired.
         models: Additional models by name, for `agent.run(model=name)`.
         event_stream_handler: Receives the agent's events. The handler runs inside steps, so its
-            changes to `deps` are stored for replays.
+            changes to `deps` and to its own object or closure are stored for replays.
         name: The prefix of the step keys. Default: the agent's name.
 
     Raises:
@@ -98,7 +113,7 @@ class CoordqDurability(CapabilityBase):
         self,
         *,
         limits: Sequence[str] = (),
-        emit: bool = True,
+        emit: bool | None = None,
         events: bool = False,
         cost: Callable[[ai.ModelResponse], float] | None = None,
         tokens: Callable[[ai.ModelResponse], float] | None = None,
@@ -108,7 +123,8 @@ class CoordqDurability(CapabilityBase):
         event_stream_handler: EventStreamHandler[Any] | None = None,
         name: str | None = None,
     ) -> None:
-        handler = self._emit_text if emit else event_stream_handler
+        self._streams = emit is not False
+        handler = self._emit_text if self._streams else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
         self._options = agent_steps.ModelOptions(
             limits=limits, emit=emit, cost=cost, tokens=tokens, events=events
@@ -123,11 +139,10 @@ class CoordqDurability(CapabilityBase):
 
     @property
     def has_wrap_run_event_stream(self) -> bool:
-        return self._users_handler is not None or (self._options.emit and self.in_durable_context)
+        return self._users_handler is not None or (self._streams and self.in_durable_context)
 
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
-        stores_events = self._users_handler is not None
-        return _StepBackend(self.name, self._options, stores_events=stores_events)
+        return _StepBackend(self.name, self._options, self._users_handler)
 
     async def default_run_id(self, prompt: object) -> str | None:
         """Returns an ID for the agent run that is the same in a replay, or None outside a task.
@@ -168,6 +183,8 @@ class CoordqDurability(CapabilityBase):
             agent_steps.warn_if_in_listener(self.name)
             return await super().wrap_run(ctx, handler=handler)
         steps = _AgentSteps()
+        # The outer agent may repeat this agent's text in an answer that is then rejected.
+        is_hidden = steps.holds_text = self._options.emit is None and _current_steps().holds_text
         try:
             with set_temporarily(_run_steps, steps), durable.replay_scope():
                 result = await super().wrap_run(ctx, handler=handler)
@@ -179,6 +196,10 @@ class CoordqDurability(CapabilityBase):
             raise
         if self._options.events and steps.last_request:
             await tool_events.emit_results(steps.last_request, result.all_messages())
+        was_held_back = steps.holds_text and not is_hidden
+        # Emit the output if it is the model's text, as the validators have returned it.
+        if was_held_back and isinstance(result.output, str) and not result.response.tool_calls:
+            await emit_text(find_awaitable_context(), result.output)
         return result
 
     async def wrap_model_request(self, ctx: ai.RunContext[Any], **request: Any) -> Any:
@@ -188,8 +209,9 @@ class CoordqDurability(CapabilityBase):
         rather than in the model call's step. For a streamed answer, that step runs in another
         asyncio task, and so cannot mark this span.
         """
-        if self._options.emit and self.in_durable_context:
+        if self._streams and self.in_durable_context:
             _refuse_judged_stream(ctx, request["request_context"].model)
+            _current_steps().holds_text |= self._options.emit is None and checks_text(ctx)
         _current_steps().models = retries.count_models(ctx, request["request_context"])
         _current_steps().last_request = request["request_context"]
         calls = _current_steps().model_calls
@@ -230,12 +252,13 @@ class CoordqDurability(CapabilityBase):
         call = output_context.tool_call
         label = f"{function.name}[{call.tool_call_id if call else 'text'}]"
         place = f"the output function {function.name!r}"
-        changes = ToolChanges(ctx.deps, place, "move that work into a tool with durable=False")
+        workaround = "move that work into a tool with durable=False"
+        state = ToolState(ctx.deps, place, workaround, function.functions)
         process = partial(function.call, partial(handler, output))
-        operation = _Operation(partial(changes.record, process))
+        operation = _Operation(partial(state.record, process))
         operation.summary = tool_summary(function.name, output)
         key = _key(self.name, ctx, label)
-        stored = await changes.restore(_current_steps().run(task, key, operation))
+        stored = await state.restore(task, _current_steps().run(task, key, operation))
         return function.load(stored)
 
     async def handle_deferred_tool_calls(
@@ -261,7 +284,7 @@ class CoordqDurability(CapabilityBase):
         """Streams the model's text to the task's output, and the events to the user's handler."""
 
         async def emitting() -> AsyncIterator[ai.AgentStreamEvent]:
-            ctx = find_awaitable_context()
+            ctx = None if _current_steps().holds_text else find_awaitable_context()
             async for event in events:
                 if ctx is not None and (text := _text_of(event)):
                     await ctx.emit(text)
@@ -279,14 +302,12 @@ class CoordqDurability(CapabilityBase):
 class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     """Runs each operation of an agent as a step."""
 
-    def __init__(
-        self, name: str, options: agent_steps.ModelOptions, *, stores_events: bool
-    ) -> None:
+    def __init__(self, name: str, options: agent_steps.ModelOptions, event_handler: object) -> None:
         config = durable.RoleBasedOperationConfig[Any](model={}, event={}, capability={}, tool={})
         super().__init__(agent_name=name, config=config)
         self._name = name
         self._options = options
-        self._stores_events = stores_events
+        self._event_handler = event_handler
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
         """Wraps a Pydantic AI operation to report costs and emit events.
@@ -307,14 +328,9 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and find_task_context():
-                _check_stream_has_ended(response, emits=self._options.emit)
-                tokens = response.usage.total_tokens
-                tools = [call.tool_name for call in response.tool_calls]
-                note_answer(response.model_name, response.text or "", tools, tokens)
-                self._options.spend(response, model=response.model_name, tokens=tokens)
-                # Pydantic AI would run the tool if the arguments are empty, or valid so far.
-                if response.finish_reason in agent_steps.CUT_OFF_REASONS and response.tool_calls:
-                    raise mark_final(ai.IncompleteToolCall(agent_steps.CUT_OFF_CALL))
+                _check_stream_has_ended(response, emits=self._options.emit is not False)
+                self._spend(response, params if is_request else None)
+                _check_ending(response)
                 if self._options.events and is_request:
                     await tool_events.emit_calls(params, response)
             return result
@@ -325,6 +341,17 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             codec = BytesPreservingCodec(operation.result_codec)
             operation = replace(operation, result_codec=codec)
         return super().bind(replace(operation, handler=handler, cache_identity=self))
+
+    def _spend(self, response: ai.ModelResponse, request: Any) -> None:
+        if request and not response.usage.total_tokens:
+            model = response.model_name
+            sent, answered = agent_steps.estimate_usage(model, _sent(request), response.parts)
+            usage = ai.RequestUsage(input_tokens=sent, output_tokens=answered)
+            response = replace(response, usage=usage)
+        tokens = response.usage.total_tokens
+        tools = [call.tool_name for call in response.tool_calls]
+        note_answer(response.model_name, response.text or "", tools, tokens)
+        self._options.spend(response, tokens)
 
     def project(self, params: Any) -> tuple[object, ...]:
         """Returns the values that Pydantic AI passes to `execute` as `cache_key`.
@@ -346,7 +373,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         """Runs one operation as a step, or returns the result that an earlier attempt stored."""
         run, event, params = cache_key
         ctx = find_awaitable_context()
-        if ctx is None or (event and not self._stores_events):
+        if ctx is None or (event and self._event_handler is None):
             return await body()
         label = name.removeprefix(f"{self._name}__")
         call_id = getattr(event or run, "tool_call_id", None)
@@ -362,39 +389,40 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         if isinstance(operation_id, durable.ToolsetCallToolId):
             workaround = "make the tool async and give it durable=False"
-            changes = ToolChanges(run.deps, f"the tool {label!r}", workaround)
+            state = ToolState(run.deps, f"the tool {label!r}", workaround, [function_of(params)])
             steps = _current_steps()
-            operation = _Operation(partial(steps.start_tool, run, partial(changes.record, body)))
+            operation = _Operation(partial(steps.start_tool, run, partial(state.record, body)))
             operation.summary = tool_summary(label, params.tool_args)
-            return await changes.restore(steps.run(ctx, key, operation))
+            return await state.restore(ctx, steps.run(ctx, key, operation))
         operation = _Operation(body, model_run=run if is_model_request else None)
         operation.summary = _summary_of(label, run)
         if is_model_request and self._options.limits:
             operation.limits = self._options.limits
-            operation.estimate = _estimate(params)
-        if self._stores_events and (event or is_model_request):
-            return await _run_with_event_handler(ctx, key, operation, run.deps)
+            max_tokens = (params.model_settings or {}).get("max_tokens")
+            operation.estimate = agent_steps.estimate_tokens(_sent(params), max_tokens)
+        if self._event_handler is not None and (event or is_model_request):
+            return await _run_with_event_handler(ctx, key, operation, run.deps, self._event_handler)
         return await _current_steps().run(ctx, key, operation)
 
 
 async def _run_with_event_handler(
-    ctx: Context, key: str, operation: _Operation, deps: object
+    ctx: Context, key: str, operation: _Operation, deps: object, event_handler: object
 ) -> object:
     """Runs a step that calls the user's event handler.
 
-    Any changes that the event handler makes to `deps` are stored with the step's result.
+    Its changes to `deps`, and to its own object or closure, are stored with the step's result.
     """
     workaround = "move that work into a tool with durable=False"
-    changes = ToolChanges(deps, "the event_stream_handler", workaround)
+    state = ToolState(deps, "the event_stream_handler", workaround, [event_handler])
     body = operation.body
 
     async def as_dict(result: Awaitable[object]) -> object:
-        # Replace None with a dict, because `ToolChanges` adds the context changes to the result.
+        # Replace None with a dict, because `ToolState` adds the context changes to the result.
         return await result or {}
 
-    operation.body = partial(changes.record, lambda: as_dict(body()))
+    operation.body = partial(state.record, lambda: as_dict(body()))
     step = _current_steps().run(ctx, key, operation)
-    return await changes.restore(as_dict(step)) or None
+    return await state.restore(ctx, as_dict(step)) or None
 
 
 class _AgentSteps:
@@ -412,6 +440,8 @@ class _AgentSteps:
         """One flag for each model request: True if it was sent, False if it was replayed."""
         self.last_model_key = ""
         self.last_request: Any = None
+        self.holds_text = False
+        """Whether the model's text has to pass a check before it is emitted."""
         self.models = 1
         """The number of models that may be tried in the current turn, including fallbacks."""
         self._has_checked_workspace = False
@@ -489,12 +519,12 @@ class _Operation:
                 return await self.body()
         except Exception as error:
             if self.model_run:
-                agent_steps.mask_credentials(error)
+                provider_errors.mask_credentials(error)
             is_permanent = is_marked_final(error) or retries.is_permanent(error)
             if is_permanent or await falls_back_on(self.fallbacks, error):
                 mark_final(error)
-            elif seconds := retries.rate_limit_s(error):
-                raise RateLimited(seconds) from error
+            else:
+                provider_errors.wait_if_asked(error, retries.delay_s(error))
             raise
 
 
@@ -505,13 +535,10 @@ def _summary_of(label: str, run: ai.RunContext[Any]) -> StepSummary | None:
     return None if label.startswith("capability__") else RECORD
 
 
-def _estimate(request: Any) -> int:
-    """Estimates the tokens of a model request."""
-    # Estimate tokens from the messages' parts only. A message also holds a copy of the agent's
-    # instructions, but that copy is not sent to the model.
-    parts = [message.parts for message in request.messages]
-    max_tokens = (request.model_settings or {}).get("max_tokens")
-    return agent_steps.estimate_tokens([parts, request.model_request_parameters], max_tokens)
+def _sent(request: Any) -> object:
+    # Take the messages' parts only. A message also holds a copy of the agent's instructions, but
+    # that copy is not sent to the model.
+    return [[message.parts for message in request.messages], request.model_request_parameters]
 
 
 def _refuse_judged_stream(run: ai.RunContext[Any], model: Model) -> None:
@@ -535,28 +562,43 @@ def _check_stream_has_ended(response: ai.ModelResponse, *, emits: bool) -> None:
     """
     has_reason = "finish_reason" in (response.provider_details or {})
     if response.state == "incomplete" and not has_reason:  # The provider always sends a reason.
-        raise ConnectionError(agent_steps.ENDED_EARLY)
+        raise ConnectionError(finish_reasons.ENDED_EARLY)
     if emits and response.provider_url and not has_reason and not response.usage.total_tokens:
-        raise ConnectionError(
-            f"The stream of the model {response.model_name!r} has ended with neither a finish "
-            "reason nor its usage, so the answer may be cut off. If its server never sends these, "
-            "pass emit=False."
-        )
+        raise finish_reasons.silent_end_error(response.model_name)
+
+
+def _check_ending(response: ai.ModelResponse) -> None:
+    """Raises if the response has not ended normally, with errors that a fallback knows."""
+    finish_reasons.check_ending(
+        (response.provider_details or {}).get("finish_reason"),
+        response.finish_reason,
+        has_text=bool(response.text),
+        has_calls=bool(response.tool_calls),
+        broken=partial(ModelConnectionError, response.model_name or ""),
+        cut_off=ai.IncompleteToolCall,
+        filtered=ContentFilterError,
+    )
 
 
 def _without_sdk_retries(request: Any) -> Any:
     """Returns the request with SDK retries turned off, unless the user has set `max_retries`."""
-    if not _takes_max_retries(request.run_context.model):
+    models = list(_with_wrapped_models(request.run_context.model))
+    for model in models:
+        if type(model).__name__ == "BedrockConverseModel":  # It ignores `max_retries`.
+            provider_errors.stop_boto_retries(model.client)
+    if any("max_retries" in model.unsupported_settings for model in models):
         return request
     return replace(request, model_settings={"max_retries": 0, **(request.model_settings or {})})
 
 
-def _takes_max_retries(model: Any) -> bool:
-    """Returns whether a model and all models that it wraps support `max_retries`."""
+def _with_wrapped_models(model: Any) -> Iterator[Any]:
+    """Yields a model and its members, leaving out wrappers."""
     if isinstance(model, WrapperModel):
-        return _takes_max_retries(model.wrapped)
-    members = getattr(model, "models", ())
-    return "max_retries" not in model.unsupported_settings and all(map(_takes_max_retries, members))
+        yield from _with_wrapped_models(model.wrapped)
+        return
+    yield model
+    for member in getattr(model, "models", ()):
+        yield from _with_wrapped_models(member)
 
 
 def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:

@@ -19,9 +19,10 @@ from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_core.step_summaries import note_result
 from coordq.integrations.pydantic_ai.private_names import find_outputs
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.replay.steps.step_results import codec_of
-from coordq.work.tasks.values import type_codec
+from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.steps.step_results import codec_of
+from coordq.work.values import type_codec
+from coordq.work.values.value_details import RESULT, restore_one, result_fields
 
 
 class OutputFunction:
@@ -32,9 +33,9 @@ class OutputFunction:
 
     def __init__(self, run: RunContext[Any], output: OutputContext) -> None:
         self.name = output.function_name or "output"
-        self._functions, input_types = find_outputs(run, output)
+        self.functions, input_types = find_outputs(run, output)
         self._input_types = [output.output_type, *input_types]
-        self.exists = output.has_function or bool(self._functions)
+        self.exists = output.has_function or bool(self.functions)
 
     async def call(self, process: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
         """Runs the agent's output function, and returns its result in the form for storing."""
@@ -56,16 +57,17 @@ class OutputFunction:
         if "type" not in stored:
             return stored["value"]
         try:
-            return self._codecs()[stored["type"]].load(stored["value"])
+            value = self._codecs()[stored["type"]].load(stored["value"])
         except (KeyError, ValueError) as error:
             raise self._not_json("Its type has changed while the task was in flight") from error
+        return restore_one(RESULT, value, stored.get("details", ""))
 
     def _dump(self, value: Any) -> dict[str, Any]:
         for name, codec in self._codecs().items():
             with suppress(TypeError, ValueError):
                 plain = read_json(codec.dump(value))
                 if codec.load(plain) == value:
-                    return {"type": name, "value": plain}
+                    return {"type": name, "value": plain, **result_fields(value)}
         try:
             type_codec.check_json(value, exact=True)
         except (TypeError, ValueError) as error:
@@ -76,7 +78,7 @@ class OutputFunction:
     def _codecs(self) -> dict[str, type_codec.ResultCodec]:
         """Returns a codec for each possible result type, keyed by the name stored with a result."""
         codecs = {}
-        for function in self._functions:
+        for function in self.functions:
             if codec := codec_of(function):
                 codecs[f"result of {getattr(function, '__name__', '')}"] = codec
         # Also add codecs for the types that the model outputs, because such a value can itself be

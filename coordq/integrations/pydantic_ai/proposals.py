@@ -7,7 +7,7 @@ from typing import Any
 from pydantic_ai import DeferredToolRequests, ModelRetry, RunContext, ToolCallPart
 from pydantic_core import to_json
 
-from coordq.work.handlers.current import refuse_agent
+from coordq.work.replay.current import refuse_agent
 
 
 def proposed_args(
@@ -43,5 +43,5 @@ def _validate(run: RunContext[Any], call: ToolCallPart) -> dict[str, bytes]:
         args = validator.validate_json(call.args_as_json_str(), context=run.validation_context)
         return {name: to_json(value) for name, value in args.items()}
     # Do not fail on invalid arguments here, because a Pydantic AI hook may still repair them.
-    except (ValueError, ModelRetry):
+    except ValueError, ModelRetry:
         return {}

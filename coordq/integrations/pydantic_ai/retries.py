@@ -10,12 +10,7 @@ from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
 from pydantic_ai.durable_exec import is_non_retryable
 from pydantic_ai.models.wrapper import WrapperModel
 
-from coordq.integrations.agent_core.agent_steps import (
-    PERMANENT_STATUSES,
-    is_permanent_429,
-    retry_after_s,
-)
-from coordq.work.tasks.control_exceptions import WAIT_MAX_S
+from coordq.integrations.agent_core.provider_errors import meaning_of
 
 _CONTROL_EXCEPTIONS: Final = (
     exceptions.ApprovalRequired,
@@ -35,33 +30,34 @@ def is_permanent(error: Exception) -> bool:
     """Returns whether an error is permanent, so that a retry would not help."""
     if isinstance(error, exceptions.FallbackExceptionGroup):
         return all(map(is_permanent, error.exceptions))
-    if is_permanent_429(error):
-        return True
-    if isinstance(error, exceptions.ModelHTTPError):
-        if error.provider_retry_hint is not None:
-            return not error.provider_retry_hint
+    is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
+    if is_429 or isinstance(error, exceptions.ModelAPIError):
+        meaning = meaning_of(error)
+        if meaning.is_permanent and meaning.status == HTTPStatus.TOO_MANY_REQUESTS:
+            return True
+        if (hint := getattr(error, "provider_retry_hint", None)) is not None:
+            return not hint
+        if meaning.delay_s:
+            return False
         # Do not rely on the HTTP status alone. A 400 is normally permanent, but some providers also
         # use it for throttling.
-        is_transient = isinstance(error, TRANSIENT_MODEL_ERRORS)
-        if error.status_code in PERMANENT_STATUSES and not is_transient:
+        if meaning.is_permanent and not isinstance(error, TRANSIENT_MODEL_ERRORS):
             return True
-    return isinstance(error, _CONTROL_EXCEPTIONS + _REFUSALS) or is_non_retryable(error)
+    is_final = isinstance(error, _CONTROL_EXCEPTIONS + _REFUSALS) or is_non_retryable(error)
+    # A gateway may send its error with HTTP 200, which Pydantic AI then fails to read as an answer.
+    is_unreadable = is_final and str(error).startswith("Invalid response from")
+    return meaning_of(error).is_permanent if is_unreadable else is_final
 
 
-def rate_limit_s(error: Exception) -> float:
-    """Returns the seconds to wait after a provider's rate limit error, or 0 for other errors."""
+def delay_s(error: Exception) -> float:
+    """Returns the seconds for which a provider's error asks to wait, or 0."""
     if isinstance(error, exceptions.FallbackExceptionGroup):
         transient = [member for member in error.exceptions if not is_permanent(member)]
-        return min(map(rate_limit_s, transient), default=0)
+        return min(map(delay_s, transient), default=0)
     if not isinstance(error, exceptions.ModelAPIError):
         return 0
-    is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
-    if is_429 or isinstance(error, exceptions.ModelRateLimitError):
-        # Parse the headers ourselves if Pydantic AI found no delay, since it only understands whole
-        # seconds.
-        seconds = error.retry_after or retry_after_s(getattr(error, "headers", None) or {})
-        return min(seconds, WAIT_MAX_S) if seconds > 0 else 0
-    return 0
+    is_rate_limit = isinstance(error, exceptions.ModelRateLimitError)
+    return meaning_of(error).delay_s or (is_rate_limit and error.retry_after) or 0
 
 
 def fallbacks_of(run: RunContext[Any]) -> list[ModelFallback[Any]]:

@@ -16,7 +16,7 @@ from pydantic_ai.workspaces import Workspace, WorkspaceUnavailableError, Wrapper
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.step_summaries import note_result
 from coordq.integrations.pydantic_ai.tool_events import emit_returned_events
-from coordq.work.handlers.current import find_task_context
+from coordq.work.replay.current import find_task_context
 
 
 async def call_tool(

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
 from coordq.base import settings
 from coordq.base.clock import redis_now_ms
-from coordq.base.untrusted_data import READ_ERRORS, read_ms
+from coordq.base.untrusted_data import none_if_damaged, read_ms
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.scan import scan_set
@@ -22,7 +21,8 @@ from coordq.work.tasks.queues.calls import Queue, merge_queues, read_queue
 async def add_backlog_to_queues(engine: AsyncEngine, known: Iterable[Queue]) -> tuple[Queue, ...]:
     """Adds RQ's waiting jobs to the queue counts, including queues that exist only in RQ."""
     queues = {queue.name: queue for queue in known}
-    for rq_queue in await _queue_names(engine):
+    rq_keys = await scan_set(engine, 0, _rq_key("queues")) if await _has_rq(engine) else set()
+    for rq_queue in sorted({key.removeprefix(_rq_key("queue", "")) for key in rq_keys}):
         name = task_queue(rq_queue, settings.rq_key_prefix())
         key = _rq_key("queue", rq_queue)
         ready = await _try_command(engine, "LLEN", key) or 0
@@ -43,14 +43,9 @@ async def _age_of_first_job_ms(engine: AsyncEngine, queue_key: str) -> int:
     job_id = await _try_command(engine, "LINDEX", queue_key, 0)
     if not job_id:
         return -1
-    job_key = _rq_key("job", job_id.decode(errors="replace"))
+    job_key = _rq_key("job", job_id)
     enqueued_ms = _read_time(await _try_command(engine, "HGET", job_key, "enqueued_at"))
     return max(0, redis_now_ms() - enqueued_ms) if enqueued_ms else -1
-
-
-async def _queue_names(engine: AsyncEngine) -> list[str]:
-    names = await scan_set(engine, 0, _rq_key("queues")) if await _has_rq(engine) else set()
-    return sorted({name.removeprefix(_rq_key("queue", "")) for name in names})
 
 
 async def _has_rq(engine: AsyncEngine) -> bool:
@@ -68,14 +63,12 @@ async def _try_command(engine: AsyncEngine, *words: str | int) -> Any:
     """Runs a command on RQ's keys. Returns None if a key has the wrong type or access is denied."""
     encoded = tuple(str(word).encode(errors="replace") for word in words[1:])
     try:
-        return await engine.execute(0, words[0], *encoded)
-    except (UnrecognizedData, RedisAccessDenied):
+        return await engine.execute_text(0, words[0], *encoded)
+    except UnrecognizedData, RedisAccessDenied:
         return None
 
 
-def _read_time(text: bytes | None) -> int:
-    """Parses an RQ timestamp into milliseconds since 1970. Returns 0 if it is invalid."""
-    with suppress(*READ_ERRORS):
-        moment = datetime.fromisoformat((text or b"").decode())
-        return read_ms(int(moment.timestamp() * 1000))
-    return 0
+@none_if_damaged
+def _read_time(text: str) -> int:
+    """Parses an RQ timestamp into milliseconds since 1970. Returns None if it is invalid."""
+    return read_ms(int(datetime.fromisoformat(text).timestamp() * 1000))

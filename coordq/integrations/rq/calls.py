@@ -14,7 +14,7 @@ from zlib import crc32
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import NAME
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, as_text, named_call
 from coordq.engine.codes import STATE
 from coordq.work.tasks.calls.claim import Claim, read_claim
 from coordq.work.tasks.options.builtin_names import RQ_JOB
@@ -143,7 +143,7 @@ def claim_job(
     def read(reply: Any) -> RQClaimResult:
         granted, suspended, *lists = reply
         claim = read_claim(*granted) if granted else None
-        return RQClaimResult(claim, suspended == 1, *map(_decode_all, lists))
+        return RQClaimResult(claim, suspended == 1, *map(tuple, as_text(lists)))
 
     words = (word for queue in queues for word in queue)
     args: NamedArguments = {
@@ -154,11 +154,7 @@ def claim_job(
         "suspended": suspended_key,
         "queues": words,
     }
-    return named_call("rq/claim", 0, args, read)
-
-
-def _decode_all(texts: list[bytes]) -> tuple[str, ...]:
-    return tuple(text.decode(errors="replace") for text in texts)
+    return named_call("rq/claim", 0, args, read, raw=True)
 
 
 def finish_job(
@@ -174,7 +170,7 @@ def finish_job(
     - b"open": the task has not ended, because there is neither an outcome nor a default.
     - b"stale": the claim was lost.
     """
-    return Call("rq/finish", 0, (claim.key, default, release or "-", name), bytes)
+    return Call("rq/finish", 0, (claim.key, default, release or "-", name), bytes, raw=True)
 
 
 def renew_started(job_prefix: str, started_key: str) -> Call[int]:

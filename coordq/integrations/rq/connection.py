@@ -413,7 +413,7 @@ class BlockingCommands:
                 connection = self._connections[command] = self._engine.open_connection(0)
                 self._selector.register(connection.fileno(), selectors.EVENT_READ, command)
             self._connections[command].send(pack(command))
-        except (ConnectionLost, CoordqError, RedisError):
+        except ConnectionLost, CoordqError, RedisError:
             self._drop(command)
         else:
             self._sent.add(command)

@@ -55,16 +55,10 @@ def check_rq_installed() -> None:
     numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
     if not (2, 12) <= numbers < (4,):
         raise missing_extra(f"rq {version} is installed, and coordq needs rq>=2.12,<4", "rq")
-    if rq_key_prefix() != "rq":  # Avoid importing rq into the worker's parent unless needed.
-        _check_key_prefix(version)
-
-
-def _check_key_prefix(version: str) -> None:
-    """Raises InvalidSetting unless the installed rq uses the prefix in RQ_KEY_PREFIX.
-
-    `coordq why`, `list` and `top` find RQ's keys through that environment variable, without
-    importing rq. If rq ignored the variable, they would read the wrong keys.
-    """
+    if rq_key_prefix() == "rq":
+        return  # Avoid importing rq into the worker's parent unless needed.
+    # `coordq why`, `list` and `top` find RQ's keys through RQ_KEY_PREFIX, without importing rq. If
+    # rq ignored the variable, they would read the wrong keys.
     try:
         used = getattr(import_module("rq.defaults"), "RQ_KEY_PREFIX", "rq")
     except ValueError as error:

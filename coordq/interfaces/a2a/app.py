@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
@@ -39,6 +40,7 @@ from coordq.interfaces.policy.reporting import code_of, log_call, public_error
 PUBLIC_PATHS: Final = f"*/agents/*{AGENT_CARD_WELL_KNOWN_PATH}"
 PING_S: Final = 2
 """The keep-alive interval. The SDK's client drops a stream after five seconds of silence."""
+_SDK_LOGGERS: Final = ("a2a.server.routes.jsonrpc_dispatcher", "a2a.compat.v0_3.jsonrpc_adapter")
 
 
 def create_app(
@@ -65,6 +67,8 @@ def create_app(
         raise InvalidOption("create_app takes a client of connect_async, and a list of agents.")
     served = None if agents is None else {check_name("agent", name) for name in agents}
     endpoints = _Endpoints(ServedAgents(client, served), check_name("queue", queue))
+    for name in _SDK_LOGGERS:
+        logging.getLogger(name).addFilter(_is_not_about_parsing)
     routes = [
         Route("/", endpoints.index),
         Route(AGENT_CARD_WELL_KNOWN_PATH, endpoints.card),
@@ -75,6 +79,11 @@ def create_app(
     errors = (CoordqError, PermissionError, ClientDisconnect)
     app = Starlette(routes=routes, exception_handlers=dict.fromkeys(errors, _error_page))
     return app if access is None else AccessMiddleware(app, access, public_paths=PUBLIC_PATHS)
+
+
+def _is_not_about_parsing(record: logging.LogRecord) -> bool:
+    """Drops the SDK's traceback for a malformed request, whose caller gets the error."""
+    return not str(record.msg).startswith(("Failed to validate", "Failed to parse"))
 
 
 class _ContextBuilder(sdk.DefaultServerCallContextBuilder):
@@ -216,7 +225,7 @@ class _SDKHandler(RequestHandler):
 def _json(params: Any) -> A2AObject:
     try:
         return dict(MessageToDict(params))
-    except (SerializeToJsonError, ValueError):
+    except SerializeToJsonError, ValueError:
         raise A2AFailure("A request's numbers must be finite. Send others as strings.") from None
 
 

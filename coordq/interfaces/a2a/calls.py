@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from coordq.base.content_hash import digest
 from coordq.base.ids import child_id, created_ms, is_id, new_id, shard_of
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, as_text, named_call
 from coordq.interfaces.a2a.model import AGENT, CALLER, A2AObject, state_of
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.work.tasks.model import BY_LETTER, Task
@@ -66,8 +66,8 @@ def reserve_task(
 ) -> Call[str]:
     """Reserves the task ID for a message. A repeated message gets the same ID."""
 
-    def read(reply: bytes) -> str:
-        if not is_id(task_id := reply.decode()):
+    def read(task_id: str) -> str:
+        if not is_id(task_id):
             raise ValueError("the record of this message names no task")
         return task_id
 
@@ -92,9 +92,7 @@ def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask
     def read(reply: Any) -> tuple[bytes, list[ListedTask]]:
         tasks = []
         next_cursor, *rows = reply
-        for *words, wait in rows:
-            texts = [word.decode(errors="replace") for word in words]
-            task_id, name, context, letter, version, since = texts
+        for task_id, name, context, letter, version, since, wait in as_text(rows):
             # List only tasks whose names the current token allows. The caller may have started
             # other tasks with a different token.
             if is_id(task_id) and owner.policy.caller.has_task(name):
@@ -103,4 +101,4 @@ def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask
                 tasks.append(ListedTask(since_ms, task_id, context or task_id, state))
         return next_cursor, tasks
 
-    return Call("a2a/list_tasks", owner.shard, (digest(owner.key), cursor), read)
+    return Call("a2a/list_tasks", owner.shard, (digest(owner.key), cursor), read, raw=True)

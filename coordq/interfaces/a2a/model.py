@@ -17,12 +17,12 @@ from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.nesting import count_values
 from coordq.interfaces.policy.reporting import public_error, public_task_error
+from coordq.work.journal.model import FAILED, ROUND, SUCCEEDED, WAIT, Entry, read_wait_id
 from coordq.work.tasks.catalog.model import TaskDefinition
-from coordq.work.tasks.journal.model import FAILED, ROUND, SUCCEEDED, WAIT, Entry, read_wait_id
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.stored_waits import open_conditions
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.secret_arguments import names_in_headers
 
 AGENT: Final = "a2a-agent"
 CALLER: Final = "a2a-caller"
@@ -337,7 +337,13 @@ def to_a2a(task: Task, wait: Mapping[str, Any], journal: Sequence[Entry] = ()) -
     if task.progress and not task.state.ended and not wait:
         parts.append(to_part(task.progress))
     if parts:
-        status["message"] = _agent_message(task, _status_message_id(task, text, wait), parts)
+        message_id = digest(task.id, text, task.progress, wait)
+        # A request for input appears both as the status message and in the history. It gets the
+        # same ID in both places, so that clients show it only once.
+        needed = _needed_input(wait)
+        if needed.get("name") == INPUT_SIGNAL:
+            message_id = digest(task.id, needed.get("id"))
+        status["message"] = _agent_message(task, message_id, parts)
     if task.result is not None:
         parts = [to_part(task.result)]
         shown["artifacts"] = [{"artifactId": "result", "name": "result", "parts": parts}]
@@ -373,38 +379,17 @@ def _later_turns(task: Task, journal: Sequence[Entry]) -> Iterator[A2AObject]:
             yield _user_message(task, message_id, outcome.get("value"))
 
 
-def _status_message_id(task: Task, text: str, wait: Mapping[str, Any]) -> str:
-    """Returns the ID of a task's status message.
-
-    A request for input appears both as the status message and in the A2A message history. It gets
-    the same ID in both places, so that clients show it only once.
-    """
-    needed = _needed_input(wait)
-    if needed.get("name") == INPUT_SIGNAL:
-        return digest(task.id, needed.get("id"))
-    return digest(task.id, text, task.progress, wait)
-
-
 def _agent_message(task: Task, message_id: str, parts: list[A2AObject]) -> A2AObject:
     return {"messageId": message_id, "role": "ROLE_AGENT", "parts": parts, **ids_of(task)}
 
 
 def _user_message(task: Task, message_id: str | None, value: Any) -> A2AObject:
     if isinstance(value, dict):
-        parts = _parts_of_arguments(mask_fields(value, names_in_headers(task.spec.headers)))
+        # Convert the arguments back to parts, reversing `read_arguments`.
+        data = dict(mask_fields(value, names_in_headers(task.spec.headers)))
+        parts = [to_part(data.pop("text"))] if isinstance(data.get("text"), str) else []
+        if data or not parts:  # An A2A message needs at least one part, even an empty one.
+            parts.append(to_part(data))
     else:
         parts = [to_part(value)]
     return {"messageId": message_id, "role": "ROLE_USER", "parts": parts, **ids_of(task)}
-
-
-def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[A2AObject]:
-    """Converts a task's arguments back to A2A message parts, reversing `read_arguments`."""
-    data = dict(arguments)
-    parts = []
-    if isinstance(data.get("text"), str):
-        parts.append(to_part(data.pop("text")))
-    # Add the data part. If there is no text part, add it even when the data is empty, because an
-    # A2A message needs at least one part.
-    if data or not parts:
-        parts.append(to_part(data))
-    return parts

@@ -22,15 +22,15 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import log_call
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.explain.sentences import read_wait
+from coordq.work.journal.api import get_entries
+from coordq.work.journal.model import Entry
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.catalog.model import TaskDefinition
-from coordq.work.tasks.journal.api import get_entries
-from coordq.work.tasks.journal.model import Entry
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.options.values import CAPABILITIES_MAX
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 
 ID_MAX: Final = 200
 """The maximum length of a message ID or a context ID."""

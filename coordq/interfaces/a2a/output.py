@@ -16,8 +16,8 @@ from coordq.client import AsyncClient
 from coordq.errors import NotFound
 from coordq.interfaces.a2a import model
 from coordq.interfaces.a2a.model import A2AObject
+from coordq.work.journal.output.model import OUTPUT_MAX, OutputItem
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.output.model import OUTPUT_MAX, OutputItem
 
 SETTLE_S: Final = 0.25
 """How long to wait for more output before telling the caller that a task needs input.

@@ -53,8 +53,7 @@ def check_topology(inspection: Inspection) -> Iterator[CheckFinding]:
 
 def check_breakers(inspection: Inspection) -> Iterator[CheckFinding]:
     """Warns of circuit breakers that are open."""
-    client = inspection.client
-    breakers = inspection.read(client.breakers.list)
+    breakers = inspection.read(inspection.client.breakers.list)
     if subjects := [breaker.subject for breaker in breakers if breaker.state == "open"]:
         message = f"open for {join_names(subjects)}. See `coordq fleet breaker list`"
         found = finding("breakers", "warn", one_line(message), open=subjects)
@@ -64,12 +63,23 @@ def check_breakers(inspection: Inspection) -> Iterator[CheckFinding]:
 
 def check_answers(inspection: Inspection) -> Iterator[CheckFinding]:
     """Checks that all registered agents answer a ping, and that there are enough of them."""
-    client = inspection.client
-    pings = client.fleet.ping(inspection.timeout_s)
+    pings = inspection.client.fleet.ping(inspection.timeout_s)
     on_demand = inspection.on_demand("agents") - {ping.name for ping in pings if _answers(ping)}
     pings = tuple(ping for ping in pings if ping.name not in on_demand)
-    yield _check_silent(pings)
-    yield _check_size(pings, on_demand, inspection.agents_min)
+    if silent := [ping.name for ping in pings if not _answers(ping)]:
+        advice = "see `coordq fleet ping`"
+        if any(ping.state == "offline" for ping in pings):
+            advice += f". {_FORGET}"
+        yield finding("agents", "bad", f"no answer from {join_names(silent)}; {advice}")
+    else:
+        yield finding("agents", "ok", f"{len(pings)} of {len(pings)} registered agents answer")
+
+    online = sum(ping.replies > 0 or ping.state == "external" for ping in pings)
+    found = f"{pluralize(online, 'agent')} online"
+    if on_demand:
+        found += f", {len(on_demand)} scaled to zero"
+    grade: Grade = "ok" if online + len(on_demand) >= inspection.agents_min else "bad"
+    yield finding("size", grade, f"{found}, {inspection.agents_min} expected")
 
 
 def _answers(ping: AgentPing) -> bool:
@@ -78,21 +88,3 @@ def _answers(ping: AgentPing) -> bool:
     An external agent cannot be pinged, so its heartbeats count as a reply.
     """
     return ping.ok or ping.state == "external"
-
-
-def _check_silent(pings: tuple[AgentPing, ...]) -> CheckFinding:
-    if silent := [ping.name for ping in pings if not _answers(ping)]:
-        advice = "see `coordq fleet ping`"
-        if any(ping.state == "offline" for ping in pings):
-            advice += f". {_FORGET}"
-        return finding("agents", "bad", f"no answer from {join_names(silent)}; {advice}")
-    return finding("agents", "ok", f"{len(pings)} of {len(pings)} registered agents answer")
-
-
-def _check_size(pings: tuple[AgentPing, ...], on_demand: set[str], wanted: int) -> CheckFinding:
-    online = sum(ping.replies > 0 or ping.state == "external" for ping in pings)
-    found = f"{pluralize(online, 'agent')} online"
-    if on_demand:
-        found += f", {len(on_demand)} scaled to zero"
-    grade: Grade = "ok" if online + len(on_demand) >= wanted else "bad"
-    return finding("size", grade, f"{found}, {wanted} expected")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base import clock
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names
+from coordq.engine.codes import BUS
 from coordq.fleet.bus.calls.queries import deletion_hint, describe_lags
 from coordq.interfaces.checks.finding import CheckFinding, finding
 from coordq.interfaces.text_format import one_line
@@ -23,8 +24,6 @@ TOPIC: Final = "coordq-check"
 All checks reuse this name, because each new topic would add time series to the metrics.
 """
 MESSAGES: Final = 5
-CONSUMER_SILENT_MS: Final = 60_000
-"""How long a consumer may be inactive before it counts as dead, as in lua/bus/cleanup.lua."""
 
 
 def check_full_channels(inspection: Inspection) -> Iterator[CheckFinding]:
@@ -32,8 +31,7 @@ def check_full_channels(inspection: Inspection) -> Iterator[CheckFinding]:
 
     For the first one listed, the report also names the consumer groups that have fallen behind.
     """
-    client = inspection.client
-    channels = inspection.read(client.bus.full_channels)
+    channels = inspection.read(inspection.client.bus.full_channels)
     if not channels:
         yield finding("topics", "ok", "no topic or mailbox is full")
         return
@@ -49,7 +47,7 @@ def check_full_channels(inspection: Inspection) -> Iterator[CheckFinding]:
 def check_consumers(inspection: Inspection) -> Iterator[CheckFinding]:
     """Warns about consumer groups that have unread messages but no live consumer."""
     client = inspection.client
-    silent_ms = clock.redis_now_ms() - CONSUMER_SILENT_MS
+    silent_ms = clock.redis_now_ms() - BUS.CONSUMER_SILENT_MS
     unread = {
         view.name: view.lag
         for view in sorted(inspection.read(client.bus.groups), key=lambda view: -view.lag)
@@ -65,8 +63,7 @@ def check_consumers(inspection: Inspection) -> Iterator[CheckFinding]:
 
 def check_dead_messages(inspection: Inspection) -> Iterator[CheckFinding]:
     """Names the newest dead letter of the bus, if there is one."""
-    client = inspection.client
-    for letter in client.bus.dead_letters.list(limit=1):
+    for letter in inspection.client.bus.dead_letters.list(limit=1):
         message = (
             f"there are dead letters, the newest on {letter.channel} ({letter.reason}). "
             "See `coordq bus dead-letter list`"

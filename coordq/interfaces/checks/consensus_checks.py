@@ -116,6 +116,6 @@ def _host_of(address: str) -> str:
     try:
         *_, socket_address = min(socket.getaddrinfo(*split_address(address)))
         ip = str(socket_address[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return address.rpartition(":")[0]
     return "localhost" if ipaddress.ip_address(ip).is_loopback else ip

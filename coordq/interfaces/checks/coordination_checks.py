@@ -111,12 +111,11 @@ def check_judges(inspection: Inspection) -> Iterator[CheckFinding]:
 
     It also warns if COORDQ_OPERATOR_PUBLIC_KEY, which verifies who signed the list, is not set.
     """
-    client = inspection.client
     if (file := settings.get("JUDGES_FILE")) is None:
         return
     from coordq.coordination.verdicts.judges.files import read_judge_list
 
-    judges = client.judges.list(read_judge_list(file).group)
+    judges = inspection.client.judges.list(read_judge_list(file).group)
     admitted = len(judges.active)
     needed = 3 * judges.faults + 1
     grade: Grade = "ok"
@@ -154,8 +153,7 @@ def check_cold_store(inspection: Inspection) -> Iterator[CheckFinding]:
     from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
     from coordq.coordination.memory.tiers.calls import IN_REDIS, tier_status
 
-    client = inspection.client
-    engine = client.engine
+    engine = inspection.client.engine
     if not engine.run(tier_status()).used and settings.get("MEMORY_STORE") is None:
         return
     cold = ColdTier(engine)
@@ -168,12 +166,15 @@ def check_cold_store(inspection: Inspection) -> Iterator[CheckFinding]:
         cold.close()
     message = f"cold memory is in {cold.describe()}"
     grade: Grade = "ok"
-    if status.warm > 1.2 * cold.limits.warm:
+    if chosen.store is not None and status.warm > 1.2 * cold.limits.warm:
         grade = "warn"
         message = f"{status.warm:,} entries are still warm: see the supervisor's log; {message}"
+    elif status.is_nearly_full:
+        grade = "warn"
+        message = f"the memory is nearly full, and will then reject new entries; {message}"
     elif status.identity == IN_REDIS and chosen.store is not None:
         grade = "warn"
         message = f"the fleet does not use {chosen.shown} yet: {message}"
     elif chosen.store is None:
-        grade = "warn" if status.dropped else "info"
-    yield finding("cold-store", grade, one_line(message), warm=status.warm, dropped=status.dropped)
+        grade = "info"
+    yield finding("cold-store", grade, one_line(message), warm=status.warm)

@@ -97,8 +97,7 @@ def check_data_losses(inspection: Inspection) -> Iterator[CheckFinding]:
     """
     from coordq.engine.data_loss import ADVICE
 
-    client = inspection.client
-    for loss in client.fleet.data_losses():
+    for loss in inspection.client.fleet.data_losses():
         grade: Grade = "warn" if loss.certain and loss.is_recent else "info"
         found = finding("data-loss", grade, f"{loss}. {ADVICE}", **loss.to_json())
         found = found.with_title("Data loss" if loss.certain else "Possible data loss")

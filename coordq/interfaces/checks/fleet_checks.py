@@ -27,7 +27,7 @@ def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
     """Reports running workers, stalled workers, and workers that exited unexpectedly."""
     client = inspection.client
     key = keys.workers(keys.root(client.namespace, 0))
-    known = {name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)}
+    known = set(client.engine.execute_text(0, "ZRANGE", key, 0, -1))
     workers = inspection.live_workers
     alive = {worker.name for worker in workers}
     gone = sorted(known - alive)
@@ -57,7 +57,14 @@ def check_lost_workers(inspection: Inspection) -> Iterator[CheckFinding]:
 
     crashes = {name: ms for name, ms in _recent_crashes(inspection).items() if name not in cut_off}
     if crashes:
-        yield _describe_crashes(crashes, fleet.now_ms)
+        names = sorted(crashes, key=lambda name: -crashes[name])
+        with_times = [f"{name} ({_ago(crashes[name], fleet.now_ms)})" for name in names]
+        message = (
+            f"{pluralize(len(names), 'worker process')} crashed in the last {RECENT_MS // 60_000} "
+            f"minutes: {join_names(with_times)}. Look for the cause in the logs"
+        )
+        found = finding("crashes", "warn", one_line(message), processes=names)
+        yield found.with_title("Recent crashes").with_link("See the workers", "/workers")
 
     unhealthy = {worker.name for worker in fleet.workers if worker.health != "healthy"}
     if silent := sorted(unhealthy - cut_off - crashes.keys()):
@@ -96,8 +103,8 @@ def _recent_crashes(inspection: Inspection) -> dict[str, float]:
         # Ignore entries that are newer than the `fleet` snapshot. A worker that started since then
         # is missing from the snapshot, and would be mistaken for a crashed worker.
         period = (fleet.now_ms - RECENT_MS, f"({fleet.now_ms}")
-        reply = client.engine.execute(0, "ZRANGEBYSCORE", key, *period, "WITHSCORES")
-        return {name.decode(errors="replace"): float(ms) for name, ms in chunks(reply, 2)}
+        reply = client.engine.execute_text(0, "ZRANGEBYSCORE", key, *period, "WITHSCORES")
+        return {name: float(ms) for name, ms in chunks(reply, 2)}
 
     # Also count workers that sent a recent heartbeat but are now dead or gone. If no supervisor is
     # running, that last heartbeat is the only trace of a worker's crash.
@@ -105,18 +112,6 @@ def _recent_crashes(inspection: Inspection) -> dict[str, float]:
     last_beats = read_times(keys.workers(root))
     vanished = {name: ms for name, ms in last_beats.items() if name not in not_dead}
     return read_times(keys.crashes(root)) | vanished
-
-
-def _describe_crashes(crashes: dict[str, float], now_ms: int) -> CheckFinding:
-    names = sorted(crashes, key=lambda name: -crashes[name])
-    with_times = [f"{name} ({_ago(crashes[name], now_ms)})" for name in names]
-    processes = pluralize(len(names), "worker process")
-    message = (
-        f"{processes} crashed in the last {RECENT_MS // 60_000} minutes: "
-        f"{join_names(with_times)}. Look for the cause in the logs"
-    )
-    found = finding("crashes", "warn", one_line(message), processes=names)
-    return found.with_title("Recent crashes").with_link("See the workers", "/workers")
 
 
 def _ago(then_ms: float, now_ms: int) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coordq.base.untrusted_data import has_shape
 
@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from coordq.fleet.supervisor.membership.status import FleetStatus
     from coordq.work.tasks.queues.calls import NamespaceStats
     from coordq.work.tasks.queues.worker_info import WorkerView
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +30,7 @@ class Inspection:
 
     _results: dict[Hashable, Any] = field(default_factory=dict, init=False)
 
-    def read(self, method: Callable[..., T], /, *args: Hashable) -> T:
+    def read[T](self, method: Callable[..., T], /, *args: Hashable) -> T:
         """Calls a client method, or returns the cached result of an identical earlier call."""
         key = (method, args)
         if key not in self._results:

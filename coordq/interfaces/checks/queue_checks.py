@@ -25,11 +25,7 @@ SHOWN_MAX: Final = 3
 def check_claims(inspection: Inspection) -> Iterator[CheckFinding]:
     """Warns about claims whose leases have expired but have not been reclaimed."""
     client = inspection.client
-    held = expired = 0
-    for shard in range(client.engine.shards):
-        held_on_shard, expired_on_shard = client.engine.run(count_claims(shard))
-        held += held_on_shard
-        expired += expired_on_shard
+    held, expired = map(sum, zip(*client.engine.run_on_shards(count_claims), strict=True))
     if not expired:
         message = f"{pluralize(held, 'task')} claimed, no lease has expired"
         yield finding("claims", "ok", message, held=held)
@@ -57,7 +53,12 @@ def _waiting(inspection: Inspection) -> Iterator[CheckFinding]:
         if queue.ready and not queue.paused and queue.name != PLAN_ITEMS_QUEUE
     ]
     ready.sort(key=_waited_ms, reverse=True)
-    unserved = _unserved_names(inspection, ready)
+    # Find the queues from which no worker or outside agent takes tasks.
+    unserved = {queue.name for queue in ready}
+    unserved -= {name for worker in inspection.live_workers for name in worker.typed_info.queues}
+    if unserved:
+        claimants = inspection.read(active_claimants, inspection.client.engine)
+        unserved -= {name for claimant in claimants for name in claimant.queues}
     # A queue without workers is not abandoned if `coordq fleet up` starts its workers on demand.
     abandoned = unserved - inspection.on_demand("queues")
     waiting = [queue for queue in ready if queue.name in abandoned or _waited_ms(queue) > SLOW_MS]
@@ -87,17 +88,6 @@ def _waited_ms(queue: Queue) -> int:
     return queue.oldest_ready_ms or 0
 
 
-def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
-    """Returns the names of the queues that no worker or outside agent takes tasks from."""
-    workers = inspection.live_workers
-    names = {queue.name for queue in queues}
-    names -= {name for worker in workers for name in worker.typed_info.queues}
-    if names:
-        claimants = inspection.read(active_claimants, inspection.client.engine)
-        names -= {name for claimant in claimants for name in claimant.queues}
-    return names
-
-
 def _full(queues: tuple[Queue, ...]) -> Iterator[CheckFinding]:
     for queue in queues:
         if queue.is_full:
@@ -123,9 +113,17 @@ def _paused(queues: tuple[Queue, ...]) -> Iterator[CheckFinding]:
 
 
 def check_limits(inspection: Inspection) -> Iterator[CheckFinding]:
-    """Reports the limits that are delaying tasks. That is their purpose, so the grade is `info`."""
-    client = inspection.client
-    limits = [limit for limit in inspection.read(client.limits.list) if limit.waiting]
+    """Reports the limits that are delaying tasks. That is their purpose, if they have been set."""
+    limits = [limit for limit in inspection.read(inspection.client.limits.list) if limit.waiting]
+    if unset := sorted({limit.limiter.partition(":")[0] for limit in limits if limit.is_unset}):
+        message = (
+            f"Tasks wait for a limit that was never set: {join_names(unset)}. Run "
+            f"`coordq queue limit set {unset[0]}` with its settings, or with --unlimited"
+        )
+        found = finding("limits", "bad", one_line(message), unset=unset)
+        found = found.with_title("A limit was never set")
+        yield found.with_link("See the limits", "/queues#limits")
+    limits = [limit for limit in limits if not limit.is_unset]
     if not limits:
         return
     names = join_names([limit.limiter for limit in limits])

@@ -62,11 +62,10 @@ _REMEDIES: Final = {
 
 def check_latency(inspection: Inspection) -> Iterator[CheckFinding]:
     """Measures the round-trip time from this machine to Redis."""
-    client = inspection.client
     times = []
     for _ in range(PINGS):
         start = monotonic()
-        client.engine.execute(0, "PING")
+        inspection.client.engine.execute(0, "PING")
         times.append((monotonic() - start) * 1000)
     median = statistics.median(times)
     grade: Grade = "warn" if median > SLOW_MS else "ok"
@@ -119,19 +118,15 @@ def _with_memory_parts(client: Client, shard: int, found: CheckFinding) -> Check
     if not parts:
         return found
     listed = ", ".join(map(_describe_part, parts))
-    message = f"{found.message}. The largest parts, estimated: {listed}. {_remedy_for(parts)}"
-    facts = found.facts | {"parts": [part._asdict() for part in parts]}
-    return replace(found, message=message, facts=facts)
-
-
-def _remedy_for(parts: list[MemoryPart]) -> str:
-    """Returns advice on how to free Redis memory, based on what uses the most."""
-    part = next((part for part in parts if part.kind != "Lua scripts"), parts[0])
-    if any(one.kind == "backlog" and one.name == END_NOTICE.QUEUE for one in parts):
+    largest = next((part for part in parts if part.kind != "Lua scripts"), parts[0])
+    remedy = _REMEDIES.get(largest.kind, "Raise maxmemory").format(shlex.quote(largest.name))
+    if any(part.kind == "backlog" and part.name == END_NOTICE.QUEUE for part in parts):
         # The queue of on_end hooks has a backlog. Suggest more workers instead of a purge. Purging
         # would drop the hooks, and an ended task cannot be deleted until its hooks have run.
-        return "Ended tasks stay until their on_end hooks have run, so add workers"
-    return _REMEDIES.get(part.kind, "Raise maxmemory").format(shlex.quote(part.name))
+        remedy = "Ended tasks stay until their on_end hooks have run, so add workers"
+    message = f"{found.message}. The largest parts, estimated: {listed}. {remedy}"
+    facts = found.facts | {"parts": [part._asdict() for part in parts]}
+    return replace(found, message=message, facts=facts)
 
 
 def _describe_part(part: MemoryPart) -> str:
@@ -254,11 +249,9 @@ def _persistence(info: dict[str, str]) -> CheckFinding:
     # snapshot, Redis reports its start time as the time of the last save.
     started_s = now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
     has_snapshot = int(info.get("rdb_last_save_time", 0)) > started_s
-    problem = (
-        "only snapshots: a crash loses all later changes"
-        if has_snapshot
-        else "nothing has been saved yet"
-    )
+    problem = "nothing has been saved yet"
+    if has_snapshot:
+        problem = "only snapshots: a crash loses all later changes"
     message = f"{problem}. {_append_only_advice(info)}"
     found = finding("persistence", "warn", message, aof=False)
     return found.with_title("A crash of Redis would lose tasks")
@@ -287,9 +280,8 @@ def _replicas(info: dict[str, str]) -> CheckFinding:
 
 def check_clock(inspection: Inspection) -> Iterator[CheckFinding]:
     """Compares the Redis clock with this machine's clock."""
-    client = inspection.client
     before = now_ms()
-    seconds, micros = client.engine.execute(0, "TIME")
+    seconds, micros = inspection.client.engine.execute(0, "TIME")
     local_ms = (before + now_ms()) / 2  # Estimate the local time halfway through the round trip.
     redis_ms = int(seconds) * 1000 + int(micros) / 1000
     skew = redis_ms - local_ms

@@ -43,8 +43,7 @@ def check_tasks(inspection: Inspection) -> Iterator[CheckFinding]:
 
     Ready tasks with the same queue, name and agent requirements are reported only once.
     """
-    client = inspection.client
-    held = list(islice(_held(client, inspection.stats.held), SHOWN_MAX))
+    held = list(islice(_held(inspection.client, inspection.stats.held), SHOWN_MAX))
     yield from held
     findings = list(islice(_unserved(inspection), SHOWN_MAX + 1))
     yield from findings[:SHOWN_MAX]
@@ -68,7 +67,8 @@ def _held(client: Client, total: int) -> Iterator[CheckFinding]:
         error = first.error or {}
         amount = ("at least " if page.cursor else "") + pluralize(len(tasks), "held task")
         release = f" (release {error['release']})" if "release" in error else ""
-        advice = "See" if error.get("code") == "files-missing" else "Roll the deploy back, or see"
+        is_mismatch = error.get("code") == "journal-mismatch"
+        advice = "Roll the deploy back, or see" if is_mismatch else "See"
         message = (
             f"the handler {name} has {amount}, such as {first.id}{release}: "
             f"{one_line(str(error.get('problem')))}. {advice} `coordq why {first.id}`"
@@ -139,17 +139,17 @@ def _unserved_ready_tasks(
 
 def _members(client: Client, shard: int, key: str) -> Iterator[str]:
     for start in count(0, PAGE):
-        page = client.engine.execute(shard, "ZRANGE", key, start, start + PAGE - 1)
-        yield from (member.decode(errors="replace") for member in page)
+        page = client.engine.execute_text(shard, "ZRANGE", key, start, start + PAGE - 1)
+        yield from page
         if len(page) < PAGE:
             return
 
 
 def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
     """Yields the newest tasks in a ready list, skipping stale entries such as cancelled tasks."""
-    for entry in client.engine.execute(shard, "LRANGE", key, -PAGE, -1):
+    for entry in client.engine.execute_text(shard, "LRANGE", key, -PAGE, -1):
         with suppress(TaskNotFound, UnrecognizedData):
-            task = client.tasks.get(entry[: LENGTH.ID].decode(errors="replace"), load_blobs=False)
+            task = client.tasks.get(entry[: LENGTH.ID], load_blobs=False)
             if task.state == "ready":
                 yield task
 
@@ -214,8 +214,7 @@ def check_releases(inspection: Inspection) -> Iterator[CheckFinding]:
 
 def check_approvals(inspection: Inspection) -> Iterator[CheckFinding]:
     """Reports how many approvals are open, and for how long the oldest has been waiting."""
-    client = inspection.client
-    requests = inspection.read(client.tasks.approvals)
+    requests = inspection.read(inspection.client.tasks.approvals)
     if not requests:
         return
     names = {request.task_name.replace(APPROVAL, "a node of a flow") for request in requests}

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from coordq.base.wording import did_you_mean
-from coordq.interfaces.cli.global_options import OPTIONS, Function, GlobalOptions
+from coordq.interfaces.cli.global_options import OPTIONS, GlobalOptions
 
 SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 _CELERY_EQUIVALENTS: Final = {
@@ -42,7 +42,9 @@ _SYNONYMS: Final = {"dead": "dead-letter", "rm": "delete", "status": "show"}
 GLOBAL_SECTION: Final = "Global options"
 
 
-def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Function]:
+def option_group[Function: Callable[..., Any]](
+    *options: Callable[[Any], Any],
+) -> Callable[[Function], Function]:
     """Combines options and arguments into one decorator. The help lists them in this order."""
 
     def decorate(function: Function) -> Function:
@@ -53,7 +55,7 @@ def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Functio
     return decorate
 
 
-def option(
+def option[Function: Callable[..., Any]](
     spec: str, text: str = "", *, choices: Sequence[str] = (), **attributes: Any
 ) -> Callable[[Function], Function]:
     """Returns the decorator of an option: `option("--queue -q NAME", "Only this queue.")`.

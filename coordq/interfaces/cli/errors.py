@@ -41,7 +41,11 @@ def report(error: Exception, *, as_json: bool) -> int:
         case CoordqError():
             return _print(error.code, str(error), error.exit_code, error.facts, as_json=as_json)
         case _:
-            return _report_unexpected(error, as_json=as_json)
+            message = f"{type(error).__name__}: {error}"
+            if not settings.get("DEBUG"):
+                message += ". Set COORDQ_DEBUG=1 to see the traceback"
+            code = "os-error" if isinstance(error, OSError) else "bug"
+            return _print(code, message, 1, as_json=as_json)
 
 
 def _report_usage(error: click.UsageError, *, as_json: bool) -> int:
@@ -55,14 +59,6 @@ def _report_usage(error: click.UsageError, *, as_json: bool) -> int:
         period = "" if message.endswith((".", "?", ".)", "?)")) else "."
         message += f"{period} Try: {error.ctx.command_path} -h"
     return _print("usage", message, error.exit_code, as_json=as_json)
-
-
-def _report_unexpected(error: Exception, *, as_json: bool) -> int:
-    message = f"{type(error).__name__}: {error}"
-    if not settings.get("DEBUG"):
-        message += ". Set COORDQ_DEBUG=1 to see the traceback"
-    code = "os-error" if isinstance(error, OSError) else "bug"
-    return _print(code, message, 1, as_json=as_json)
 
 
 def _print(

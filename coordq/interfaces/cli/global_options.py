@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base import settings
+from coordq.base.file_reader import read_text
 from coordq.base.terminal import Line
 from coordq.interfaces.cli.views.table import (
     Columns,
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from coordq.engine.engine_base import EngineBase
     from coordq.engine.redis_url import RedisURL
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-T = TypeVar("T")
 REDIS_TIMEOUT_S: Final = 3.0
 """The default for --redis-timeout. It is shorter than the library's, because a user is waiting."""
 DURABLE_TIMEOUT_S: Final = 10.0
@@ -43,7 +42,7 @@ FAILOVER_TIMEOUT_S: Final = 60.0
 
 This allows for a Sentinel failover, which by default starts only after 30 seconds.
 """
-_REDIS_IN_DOTENV: Final = re.compile(rb"^[^#\n]*\brediss?(\+\w+)?://", re.MULTILINE)
+_REDIS_IN_DOTENV: Final = re.compile(r"^[^#\n]*\b(redis|valkey)s?(\+\w+)?://", re.MULTILINE)
 """Matches a line such as `REDIS_URL=redis://localhost`, unless it is commented out."""
 _SIGNS_OF_USE: Final = ("catalog", "agents:revision", "plans")
 """The keys that a worker, a registered agent and a plan leave in a namespace."""
@@ -173,14 +172,14 @@ class GlobalOptions:
         if not self.json:
             print_text(text, err=True)
 
-    def print_fields(self, value: T, to_fields: Callable[[T], Fields]) -> None:
+    def print_fields[T](self, value: T, to_fields: Callable[[T], Fields]) -> None:
         """Print one object: as JSON with --json, or else as named values."""
         if self.json:
             print_json(value)
         else:
             print_fields(to_fields(value))
 
-    def print_table(self, items: Sequence[T], columns: Columns[T], *, empty: str) -> None:
+    def print_table[T](self, items: Sequence[T], columns: Columns[T], *, empty: str) -> None:
         """Print a list as JSON with --json, or else as a table, or `empty` if it has no rows."""
         if self.json:
             print_json(items)
@@ -197,8 +196,8 @@ def _ignored_setting() -> str:
             "Using the private Redis, since this command does not read Django's settings. "
             "Run `python manage.py coordq` instead, or set COORDQ_URL."
         )
-    with suppress(OSError):
-        if _REDIS_IN_DOTENV.search(Path(".env").read_bytes()):
+    with suppress(ValueError):
+        if _REDIS_IN_DOTENV.search(read_text(Path(".env"))):
             return (
                 "Using the private Redis, since this command does not read .env. Pass --url, or "
                 "set COORDQ_URL."

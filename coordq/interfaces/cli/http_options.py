@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +15,7 @@ import click
 from coordq.base import settings
 from coordq.errors import InvalidSetting
 from coordq.interfaces.cli.click_base import option, option_group
-from coordq.interfaces.cli.global_options import Function, GlobalOptions
+from coordq.interfaces.cli.global_options import GlobalOptions
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -34,7 +36,7 @@ path_prefix_option = option(
 )
 
 
-def http_options(default_port: int) -> Callable[[Function], Function]:
+def http_options[Function: Callable[..., Any]](default_port: int) -> Callable[[Function], Function]:
     """Returns a decorator that adds --host, --port and the options for `access_rules`."""
     ports = click.IntRange(0, 65535)
     return option_group(
@@ -46,9 +48,9 @@ def http_options(default_port: int) -> Callable[[Function], Function]:
         option("--port", "Port, or 0 for any free port.", type=ports, default=default_port),
         option(
             "--token-file FILE",
-            "Require bearer tokens; each line is NAME SCOPES TOKEN [tenant=NAME] [tasks=A,B]. "
+            "The bearer tokens; each line is NAME SCOPES TOKEN [tenant=NAME] [tasks=A,B]. "
             "The scopes are read, write and approve. "
-            "COORDQ_TOKEN sets one token that may write.",
+            "COORDQ_TOKEN sets one token that may write. By default, a random token is printed.",
             type=click.Path(path_type=Path),
         ),
         option("--allow-host NAME", "A host name that clients may use.", multiple=True),
@@ -96,15 +98,35 @@ async def connect_for_server(cli: GlobalOptions) -> AsyncClient:
 
 
 def run_server(
-    role: str, main: Callable[..., Coroutine[Any, Any, None]], host: str, port: int, **access: Any
+    cli: GlobalOptions,
+    role: str,
+    main: Callable[..., Coroutine[Any, Any, None]],
+    host: str,
+    port: int,
+    **access: Any,
 ) -> None:
-    """Opens the port and runs `main(serve, url)`, where `serve` serves an app on that port."""
+    """Opens the port and runs `main(serve, url)`.
+
+    `serve(app, url, text)` serves an app on that port. It prints the text, or the URL with --json.
+    """
     from coordq.interfaces.http_server import listen, serve
+    from coordq.interfaces.policy.tokens import LOCAL_CALLER
     from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
     logs.configure("", form="text", level="info", everything=False, role=role)
     rules = access_rules(**access)
     listener, url = listen(host, port, rules)
+    login: dict[str, str] = {}
+    if not rules.tokens:  # Every user and program of this machine can reach a loopback port.
+        login["token"] = secrets.token_hex(24)
+        # Use a copy, because the servers tell LOCAL_CALLER itself that it needs no token.
+        rules = replace(rules, tokens={login["token"]: replace(LOCAL_CALLER)})
+
+    async def serve_app(app: Any, app_url: str, text: str, **options: Any) -> None:
+        advice = [f"Send the header `Authorization: Bearer {token}`." for token in login.values()]
+        announce = partial(cli.print, {"url": app_url, **login}, text, *advice)
+        await serve(app, listener, rules, announce, **options)
+
     with listener:
-        run_main(main(partial(serve, listener=listener, rules=rules), url))
+        run_main(main(serve_app, url))

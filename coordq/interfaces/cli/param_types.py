@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import is_compact_date, looks_like_date, parse_duration, parse_time
 from coordq.base.ids import as_id
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
@@ -65,12 +65,12 @@ def _time(text: str, *, has_zone_option: bool = False) -> datetime | float:
     A time without a zone is taken as local time, unless `has_zone_option` says that another
     option names the zone.
     """
-    if re.fullmatch(r"\d+(\.\d+)?", text.strip(), re.ASCII):
+    if re.fullmatch(r"\d+(\.\d+)?", text.strip(), re.ASCII) and not looks_like_date(float(text)):
         return float(text)
     try:
-        time = datetime.fromisoformat(text.strip())
+        time = parse_time(text)
         return time if time.tzinfo or has_zone_option else time.astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise click.BadParameter(
             f"{text!r} is not a time: use 2026-01-31T18:00, 2026-01-31T18:00:00+01:00 or "
             "seconds since 1970."
@@ -82,7 +82,7 @@ def _past_time(text: str) -> datetime | float | timedelta:
 
     Large numbers are seconds since 1970.
     """
-    ago_s = parse_duration(text)
+    ago_s = None if is_compact_date(text) else parse_duration(text)
     return timedelta(seconds=ago_s) if ago_s is not None and ago_s < 10**9 else _time(text)
 
 

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import getpass
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import click
 
 from coordq.base import settings
-from coordq.base.file_reader import read_text
+from coordq.base.file_reader import read_lines, read_text
 from coordq.base.json_fields import read_json
+from coordq.base.json_lines import numbered_lines
 from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import option, option_group
-from coordq.interfaces.cli.global_options import Function, GlobalOptions
-from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION, ID
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION, ID
 from coordq.interfaces.cli.views.table import print_text
 
 AT_ONCE_MAX: Final = 10_000
@@ -38,49 +38,6 @@ live_options = option_group(
     option("--interval -i", "Time between updates.", type=DURATION, default="1s"),
     option("--once", "Print once and exit.", is_flag=True),
 )
-log_options = option_group(
-    option("--log-format", choices=("text", "json"), default="text"),
-    option("--log-level", choices=("debug", "info", "warning", "error"), default="info"),
-)
-process_options = option_group(
-    option("--name", "Name shown in lists. Default: the host's name.", default=""),
-    option(
-        "--zone", "Host, rack or site that fails as a whole. Default: the host's name.", default=""
-    ),
-    option(
-        "--gossip HOST:PORT",
-        "Listen for gossip at this address. Port 0 or a range FIRST-LAST picks a free port.",
-        default="",
-    ),
-    option(
-        "--gossip-advertise HOST[:PORT]",
-        "The address at which other gossip members reach this one.",
-        default="",
-    ),
-    option(
-        "--gossip-seeds HOST:PORT,...",
-        "Gossip members to join besides those in Redis, also COORDQ_GOSSIP.",
-        default="",
-    ),
-    option(
-        "--health-port",
-        "Port for /healthz and /metrics, or 0 for any free port.",
-        type=click.IntRange(0, 65535),
-    ),
-    option("--health-host", default="127.0.0.1"),
-    log_options,
-    option("--spawner-fds", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),
-)
-"""Options of workers and supervisors."""
-PROCESS_SECTIONS: Final = {
-    "Logs and monitoring": (
-        "--log-level --log-format --log-tasks --health-port --health-host --release"
-    ),
-    "Place in the fleet": (
-        "--name --zone --label --consensus --gossip --gossip-advertise --gossip-seeds"
-    ),
-}
-"""Maps `--help` headings to their options, for the worker and supervisor commands."""
 TASK_SECTIONS: Final = {
     "Retries and time limits": (
         "--max-attempts --backoff --timeout --total-timeout --expires --result-ttl"
@@ -95,7 +52,9 @@ TASK_SECTIONS: Final = {
 """Maps `--help` headings to their options, for commands that accept task options."""
 
 
-def limit_option(maximum: int | None = AT_ONCE_MAX) -> Callable[[Function], Function]:
+def limit_option[Function: Callable[..., Any]](
+    maximum: int | None = AT_ONCE_MAX,
+) -> Callable[[Function], Function]:
     """Returns the --limit option for a list command."""
     return option(
         "--limit", "Maximum number of results.", type=click.IntRange(1, maximum), default=100
@@ -119,28 +78,23 @@ def confirm(question: str, *, yes: bool) -> None:
 
 
 def confirm_count(
-    cli: GlobalOptions,
-    verb: str,
-    noun: str,
-    count: int,
-    *,
-    yes: bool,
-    dry_run: bool,
-    exact: bool = True,
+    cli: GlobalOptions, verb: str, noun: str, count: int, *, yes: bool, dry_run: bool
 ) -> None:
     """Ask before changing `count` things. With `dry_run`, print the count and exit instead."""
-    action = f"{verb} {'' if exact else 'at least '}{pluralize(count, noun)}"
+    action = f"{verb} {pluralize(count, noun)}"
     if dry_run:
-        cli.print({"count": count, "exact": exact}, f"would {action.lower()}")
+        cli.print({"count": count, "exact": True}, f"would {action.lower()}")
         raise click.exceptions.Exit(0)
     confirm(f"{action}?", yes=yes)
 
 
 def user_name(default: str = "operator") -> str:
     """Returns the user's login name, or `default` if the system cannot determine it."""
+    import getpass
+
     try:
         return getpass.getuser()
-    except (KeyError, OSError, ImportError):  # Many containers have no entry for the current user.
+    except KeyError, OSError, ImportError:  # Many containers have no entry for the current user.
         return default
 
 
@@ -184,9 +138,26 @@ def read_input(file: str, **facts: Any) -> str:
     error.
     """
     try:
-        return read_text(sys.stdin.buffer if file == "-" else Path(file))
+        return read_text(input_source(file))
     except ValueError as error:
-        raise InvalidInput(f"{'stdin' if file == '-' else file}: {error}.", **facts) from error
+        raise _invalid_file(file, error, facts) from error
+
+
+def read_json_lines(file: str, **facts: Any) -> Iterator[tuple[int, str]]:
+    """Yields the numbered lines of a JSON Lines file. Raises InvalidInput like `read_input`."""
+    try:
+        yield from numbered_lines(read_lines(input_source(file)))
+    except ValueError as error:
+        raise _invalid_file(file, error, facts) from error
+
+
+def input_source(file: str) -> Path | IO[bytes]:
+    """Returns the path of a file, or stdin if `file` is "-"."""
+    return sys.stdin.buffer if file == "-" else Path(file)
+
+
+def _invalid_file(file: str, error: ValueError, facts: Mapping[str, Any]) -> InvalidInput:
+    return InvalidInput(f"{'stdin' if file == '-' else file}: {error}.", **facts)
 
 
 def parse_json(text: str, source: str, hint: str = "", **facts: Any) -> Any:

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
-from pathlib import Path
 from typing import Any, NoReturn
 
-from coordq.base.file_reader import read_bytes
+from coordq.base.file_reader import read_text
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
+from coordq.interfaces.cli.shared_options import input_source
+from coordq.work.values.ambiguous_values import AmbiguousValue, split_readings
 
 _JSON_STARTS = '{["-0123456789tfn'
 
@@ -61,7 +60,9 @@ def _parse_args(text: str) -> dict[str, Any]:
         text = _read_file(text[1:], "--args")
     value = _parse_json(text, source)
     if not isinstance(value, dict):
-        raise InvalidArguments(f"{source} must hold a JSON object, not {_type_name(value)}.")
+        names = {list: "an array", str: "text", type(None): "null", bool: "true or false"}
+        found = names.get(type(value), "a number")
+        raise InvalidArguments(f"{source} must hold a JSON object, not {found}.")
     return value
 
 
@@ -103,7 +104,7 @@ def _read_value(text: str) -> str | AmbiguousValue:
         return text
     try:
         value = json.loads(text, parse_constant=_reject_constant)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     if isinstance(value, int | float):
         return _read_number(text, value)
@@ -138,20 +139,9 @@ def _parse_json(text: str, source: str) -> Any:
 
 def _read_file(path: str, key: str) -> str:
     try:
-        return read_bytes(sys.stdin.buffer if path == "-" else Path(path)).decode()
-    except UnicodeDecodeError as error:
-        raise InvalidArguments(
-            f"{key}: the file {path!r} is not UTF-8 text. Pass its path instead.", argument=key
-        ) from error
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-        raise InvalidArguments(
-            f"{key}: cannot read {path!r}: {reason}. For text that begins with @ write "
-            f"{key}:='\"@{path}\"'.",
-            argument=key,
-        ) from error
-
-
-def _type_name(value: Any) -> str:
-    names = {list: "an array", str: "text", type(None): "null", bool: "true or false"}
-    return names.get(type(value), "a number")
+        return read_text(input_source(path))
+    except ValueError as error:
+        message = f"{key}: {path!r}: {error}."
+        if isinstance(error.__cause__, OSError) and key != "--args":
+            message += f" For text that begins with @ write {key}:='\"@{path}\"'."
+        raise InvalidArguments(message, argument=key) from error

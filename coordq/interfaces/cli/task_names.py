@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import click
@@ -37,8 +39,20 @@ def note_unknown_names(cli: GlobalOptions, names: Iterable[str]) -> None:
 
     catalog = cli.client.catalog
     own_names = sorted(name for name in set(names) if not name.startswith(RESERVED))
+    # Somebody who tries coordq in a pod may enqueue a task first, and start its worker afterwards.
+    if cli.client.engine.needs_worker and all(map(_is_defined_here, own_names)):
+        cli.client.engine.needs_worker = False
     unknown = [name for name in own_names if catalog.find(name) is None]
     if unknown and (known := catalog.names()):
         for name in unknown[:NOTES_MAX]:
             cli.print_note(f"coordq: {unknown_task(name, known).message}")
         cli.print_note("coordq: A task with an unknown name waits until a worker declares it.")
+
+
+def _is_defined_here(name: str) -> bool:
+    """Returns whether a file in this folder has the task, so that its worker may follow here."""
+    for file in Path().glob("*.py"):
+        with suppress(OSError):
+            if f"def {name}(".encode() in file.read_bytes():
+                return True
+    return False

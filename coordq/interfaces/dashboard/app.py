@@ -109,19 +109,15 @@ class _Dashboard:
             log_call(caller, "the dashboard", "permission-denied")
             return None
         prefix = request.scope.get("root_path", "")
-        params = Params(request.query_params)
-        path = request.scope["path"].removeprefix(prefix)
-        can_write = caller.can_write and not self._read_only
-        can_approve = caller.can_approve and not self._read_only
         return Visit(
             self._client,
             self._cache,
             prefix,
-            path,
-            params,
-            can_write,
-            caller.name,
-            can_approve,
+            path=request.scope["path"].removeprefix(prefix),
+            params=Params(request.query_params),
+            can_write=caller.can_write and not self._read_only,
+            user=caller.name,
+            can_approve=caller.can_approve and not self._read_only,
             listed_tasks=caller.tasks or (),
         )
 

@@ -7,7 +7,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from math import inf
 from threading import Lock, Semaphore
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from coordq.base.clock import monotonic
 
@@ -16,8 +16,6 @@ SEARCH_REST_FACTOR: Final = 30
 SEARCH_REST_MAX_S: Final = 60.0
 PENDING_MAX: Final = 64
 """The maximum number of running or queued reads. Each distinct URL counts as one read."""
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -36,7 +34,7 @@ class ReadCache:
         self._latest: dict[Hashable, Any] = {}
         self._background = ThreadPoolExecutor(1, "coordq-dashboard-search")
 
-    def get(
+    def get[T](
         self, key: Hashable, read: Callable[[], T], keep_s: float, executor: Executor | None = None
     ) -> Future[T]:
         """Returns a future for the cached result of `read`, and calls `read` on a cache miss.
@@ -81,7 +79,7 @@ class ReadCache:
             executor.submit(fill).add_done_callback(lambda _: self._pending.release())
         return entry.future
 
-    def latest(self, key: Hashable, search: Callable[[], T], *, wait_s: float) -> T | None:
+    def latest[T](self, key: Hashable, search: Callable[[], T], *, wait_s: float) -> T | None:
         """Returns the latest result of the slow function `search`, or None if there is none yet.
 
         `search` runs in the background. The call that starts it waits for up to `wait_s`, and other

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 from markupsafe import Markup, escape
@@ -25,8 +25,6 @@ This is less than a browser tab's polling interval of two seconds, so each poll 
 """
 PAGE_SIZE: Final = 50
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Context = dict[str, Any]
 """The variables of a template."""
 
@@ -39,7 +37,7 @@ class Params(dict[str, str]):
 
 
 @dataclass(frozen=True, slots=True)
-class Slice(Generic[T]):
+class Slice[T]:
     """One page of rows from a long list. The template macro `pager` links to the other pages."""
 
     rows: Sequence[T]
@@ -81,12 +79,12 @@ class Visit:
         """Returns whether any of the values contains the search parameter `q`, ignoring case."""
         return self.params["q"].strip().casefold() in " ".join(map(str, texts)).casefold()
 
-    def shared(self, read: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
+    def shared[**P, T](self, read: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
         """Calls a client method through the cache that all pages share."""
         key = (read, args, *options.items())
         return self.cache.get(key, partial(read, *args, **options), KEEP_S).result()
 
-    def attempt(
+    def attempt[**P, T](
         self, read: Callable[P, T], /, *args: P.args, **options: P.kwargs
     ) -> T | CoordqError:
         """Calls `read`, and returns any CoordqError instead of raising it.
@@ -105,13 +103,15 @@ class Visit:
         name = check_choice("view", self.params["view"] or next(iter(views)), views)
         return {"view": name, "found": self.attempt(views[name], self)}
 
-    def slice(self, rows: Sequence[T], parameter: str = "start", size: int = PAGE_SIZE) -> Slice[T]:
+    def slice[T](
+        self, rows: Sequence[T], parameter: str = "start", size: int = PAGE_SIZE
+    ) -> Slice[T]:
         """Returns one page of `rows`, starting at the offset in the given query parameter."""
         last_page_start = max(0, len(rows) - 1) // size * size
         start = min(self._start(parameter), last_page_start)
         return Slice(rows[start : start + size], start, len(rows), parameter, size)
 
-    def slice_of(self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:
+    def slice_of[T](self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:
         """Returns the current page of the rows that the client method `read` lists.
 
         `read` must accept a `limit`, which is used to avoid loading later pages.

@@ -19,12 +19,13 @@ from coordq.interfaces.http.idempotency import KeyReservation, reserve_task
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.policy.api import SHELL
 from coordq.interfaces.policy.tokens import permission_denied
-from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.options.builtin_names import check_not_reserved
 from coordq.work.tasks.task_builder import TaskBuilder
-from coordq.work.tasks.values import ambiguous_values
-from coordq.work.tasks.values.secret_arguments import names_in_headers, with_header
+from coordq.work.values import ambiguous_values
+from coordq.work.values.blob_reference import BlobReference
+from coordq.work.values.headers import DETAILS_HEADER
+from coordq.work.values.secret_arguments import names_in_headers, with_header
 
 if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
@@ -176,7 +177,8 @@ def _kept_options(original: Task) -> dict[str, Any]:
     spec = original.spec
     names = ("queue", "tenant", "role", "capabilities", "assignee")
     options = {name: getattr(spec, name) for name in names if getattr(spec, name)}
-    # Without this header, `zip=10115` from the command line would no longer be a valid string.
-    if readings := spec.headers.get(ambiguous_values.HEADER):
-        options["headers"] = {ambiguous_values.HEADER: readings}
+    # These headers say how to read the arguments, such as `zip=10115` from the command line.
+    kept = {ambiguous_values.HEADER, DETAILS_HEADER} & spec.headers.keys()
+    if kept:
+        options["headers"] = {name: spec.headers[name] for name in sorted(kept)}
     return options

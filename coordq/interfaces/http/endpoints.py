@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, new_id
 from coordq.interfaces.http import idempotency, model
-from coordq.interfaces.http.event_stream import error_stream_response, format_event, send_events
+from coordq.interfaces.http.event_stream import error_stream_response, json_event, stream_response
 from coordq.interfaces.http.model import APIRequest, CallerDisconnected
 from coordq.interfaces.http.openapi import make_document
 from coordq.interfaces.http.problems import problem_response, response_for
-from coordq.interfaces.http_server import HTTPResponse, to_json
+from coordq.interfaces.http_server import HTTPResponse, run_until_disconnect, to_json
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import code_of, log_call, public_task_error
 from coordq.interfaces.policy.tokens import Caller, permission_denied
@@ -24,6 +23,7 @@ from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.model import Task, TaskState
 
 if TYPE_CHECKING:
+    from sse_starlette import ServerSentEvent
     from starlette.types import ASGIApp
 
     from coordq.client import AsyncClient
@@ -113,16 +113,16 @@ async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
         return error_stream_response(error)
     items = policy.client.tasks.stream(task.id, after=request.headers.get("last-event-id"))
 
-    async def events() -> AsyncGenerator[str]:
+    async def events() -> AsyncGenerator[ServerSentEvent]:
         async for item in items:
             data: dict[str, Any] = {"step": item.step, "index": item.index}
             if item.kind == "chunk":
                 data["chunk"] = item.chunk
             elif item.kind == "end":
                 data = await _describe(policy, await policy.get_task(task.id))
-            yield format_event(item.kind, data, item.cursor)
+            yield json_event(item.kind, data, item.cursor)
 
-    return partial(send_events, events())
+    return stream_response(events())
 
 
 async def cancel(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
@@ -190,13 +190,13 @@ async def _get_after_wait(
     # Ignore a timeout, failure or cancellation. The state of the returned task shows what happened.
     if wait_s:
         with suppress(errors.WaitTimeout, errors.TaskFailed, errors.TaskCancelled):
-            await request.while_connected(policy.client.tasks.result(task_id, timeout=wait_s))
+            result = policy.client.tasks.result(task_id, timeout=wait_s)
+            await run_until_disconnect(request.receive, result)
     return await policy.get_task(task_id)
 
 
 async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
     """Returns a task as a caller sees it: without arguments, tracebacks and names of workers."""
-    tasks = policy.client.tasks
     shown: dict[str, Any] = {"id": task.id, "name": task.name, "state": task.state}
     if task.state is TaskState.SUCCEEDED:
         shown["result"] = await load_value(policy.client.engine, task.result)
@@ -208,7 +208,7 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
     if task.state is TaskState.SUSPENDED:
         shown["approvals"] = [
             {"id": asked.id, "key": asked.key, "proposal": asked.proposal}
-            for asked in await tasks.approvals(task.id)
+            for asked in await policy.client.tasks.approvals(task.id)
         ]
     return shown
 

@@ -18,7 +18,6 @@ from coordq.errors import InvalidInput, NotFound, Refused
 from coordq.interfaces.http.model import EnqueueBody, SignalBody
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
-from coordq.work.tasks.calls.approvals_and_signals import send_signal
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import (
     DEFAULTS,
@@ -27,6 +26,7 @@ from coordq.work.tasks.options.model import (
     options_from_json,
 )
 from coordq.work.tasks.shards.placement import shard_of_task
+from coordq.work.tasks.signals import send_signal
 
 KEEP_S: Final = 86_400
 """How long an idempotency key is remembered.
@@ -61,10 +61,10 @@ def reserve_task(key: str, wanted: KeyReservation, shards: int) -> Call[KeyReser
     `key` is the result of `key_of_caller`.
     """
 
-    def read(reply: bytes | None) -> KeyReservation:
+    def read(reply: str | None) -> KeyReservation:
         if reply is None:
             return _NO_RESERVATION
-        request, task_id, kind = reply.decode().split(" ")
+        request, task_id, kind = reply.split(" ")
         if not is_id(task_id):
             raise ValueError("the record of this Idempotency-Key names no task")
         return KeyReservation(request, task_id, kind)
@@ -88,7 +88,7 @@ async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given
         # not use up the key.
         options = await policy.prepare(name, body.args, body.options)
         shard = await _choose_shard(policy, name, body.args, options)
-    except (InvalidInput, NotFound, Refused):
+    except InvalidInput, NotFound, Refused:
         # The request has failed, but it may be a retry of a request that succeeded. (A deploy or a
         # full queue could make the retry fail.) In that case, return the original task.
         earlier = await engine.run(reserve_task(key, _NO_RESERVATION, engine.shards))
@@ -127,16 +127,8 @@ async def signal_once(policy: CallerPolicy, name: str, body: SignalBody, given_k
     interrupted, the retry wakes only the tasks that the first request had yet to wake.
     """
     engine = policy.client.engine
-    nonce = digest(key_of_caller(policy.caller, given_key), body.value, body.ttl)
-    woken = 0
-    for shard in range(engine.shards):
-        page = send_signal(shard, name, body.value, ttl=body.ttl, nonce=nonce, nonce_s=KEEP_S)
-        has_more = True
-        while has_more:
-            reply = await engine.run(page)
-            woken += reply.woken
-            has_more = reply.more
-    return woken
+    nonce = digest(key_of_caller(policy.caller, given_key), body.value, body.ttl or 0)
+    return await send_signal(engine, name, body.value, ttl=body.ttl, nonce=nonce, nonce_s=KEEP_S)
 
 
 async def _was_enqueued(policy: CallerPolicy, reservation: KeyReservation) -> bool:

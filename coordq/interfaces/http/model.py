@@ -5,22 +5,15 @@ The docstrings of the body classes are published in the OpenAPI document.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, quote
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic_core import from_json
 
 from coordq.errors import InvalidInput, PayloadTooLarge, invalid_time
-from coordq.interfaces.http_server import (
-    MAX_BODY_BYTES,
-    TOO_LARGE,
-    read_headers,
-    read_whole_body,
-    run_until_disconnect,
-)
+from coordq.interfaces.http_server import MAX_BODY_BYTES, TOO_LARGE, read_headers, read_whole_body
 from coordq.interfaces.policy.nesting import VALUES_MAX, check_value_count
 from coordq.work.tasks.calls.approvals_and_signals import KEEP_MAX_S, NOTE_MAX
 
@@ -83,12 +76,12 @@ class TaskSignalBody(RequestBody):
 
 
 class SignalBody(TaskSignalBody):
-    """A signal for all tasks. A task that starts waiting within `ttl` seconds receives it too."""
+    """A signal for all tasks. A task that starts waiting within `ttl` seconds receives it too.
 
-    ttl: float = Field(0, ge=0, le=KEEP_MAX_S)
+    Without `ttl`, a signal that wakes nobody is kept for a day, for the tasks that already exist.
+    """
 
-
-BodyT = TypeVar("BodyT", bound=RequestBody)
+    ttl: float | None = Field(None, ge=0, le=KEEP_MAX_S)
 
 
 class CallerDisconnected(Exception):
@@ -106,14 +99,14 @@ class APIRequest:
         self.headers = read_headers(scope)
         self.path_params: dict[str, str] = scope["path_params"]
         self.prefix = quote(scope.get("root_path", ""))
-        self._receive = receive
+        self.receive = receive
 
-    async def read_body(self, kind: type[BodyT]) -> BodyT:
+    async def read_body[BodyT: RequestBody](self, kind: type[BodyT]) -> BodyT:
         """Parses the JSON body into the model `kind`, treating an empty body as `{}`.
 
         Raises CallerDisconnected if the connection closes before the whole body has arrived.
         """
-        whole = await read_whole_body(self._receive)
+        whole = await read_whole_body(self.receive)
         if whole["type"] == "http.disconnect":
             raise CallerDisconnected
         # If the app was created with `access=None`, no middleware has checked the size.
@@ -122,7 +115,11 @@ class APIRequest:
         # Count the JSON values only in a long body. Each value takes at least one byte, so a
         # shorter body cannot exceed the limit.
         if len(whole["body"]) > VALUES_MAX:
-            check_value_count(_parse_if_valid(whole["body"]))
+            try:
+                parsed = from_json(whole["body"])
+            except ValueError:  # Validating the body will report the error.
+                parsed = None
+            check_value_count(parsed)
         try:
             return kind.model_validate_json(whole["body"] or b"{}")
         except ValidationError as error:
@@ -130,10 +127,6 @@ class APIRequest:
         subject = f"The field {first['loc'][0]!r:.80}" if first["loc"] else "The body"
         fields = ", ".join(f'"{name}": ...' for name in kind.model_fields)
         raise InvalidInput(f"{subject} is not valid: {first['msg']}. Send {{{fields}}}.")
-
-    async def while_connected(self, wait: Coroutine[Any, Any, Any]) -> None:
-        """Awaits a coroutine, and cancels it if the caller disconnects."""
-        await run_until_disconnect(self._receive, wait)
 
     def read_wait(self) -> float:
         """Returns the query parameter `wait` in seconds, and rejects any other parameter."""
@@ -155,10 +148,3 @@ class APIRequest:
         if key is None or 0 < len(key) <= KEY_LENGTH_MAX:
             return key
         raise InvalidInput(f"An Idempotency-Key has 1 to {KEY_LENGTH_MAX} characters. Use a UUID.")
-
-
-def _parse_if_valid(body: bytes) -> object:
-    try:
-        return from_json(body)
-    except ValueError:  # Validating the body will report the error.
-        return None

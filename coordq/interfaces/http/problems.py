@@ -31,8 +31,6 @@ _STATUS: Final[Mapping[str | type[Exception], int]] = {
     errors.Refused: 409,
 }
 """The HTTP status for each error code or class. The first matching entry applies."""
-_TITLES: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
-"""HTTP status phrases from RFC 9110. `HTTPStatus` has older phrases before Python 3.13."""
 _SHOWN_FACTS: Final = ("id", "parameter", "option", "scope")
 
 
@@ -40,7 +38,7 @@ def problem_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None, **facts: Any
 ) -> HTTPResponse:
     """Returns a problem details response."""
-    title = _TITLES.get(status) or HTTPStatus(status).phrase
+    title = HTTPStatus(status).phrase
     body = {"type": "about:blank", "title": title, "status": status, "code": code}
     body |= {"detail": message, **facts}
     return HTTPResponse(

@@ -24,10 +24,8 @@ async def unfinished_claims(ctx: ToolContext, agent: str) -> list[Answer]:
     renew its claims by calling `task_progress`.
     """
     engine = ctx.client.engine
-    claim_keys = []
-    for shard in range(engine.shards):
-        holders = await engine.run(list_external_claims(shard))
-        claim_keys += [key.decode() for key, holder in holders.items() if holder == agent]
+    by_shard = await engine.run_on_shards(list_external_claims)
+    claim_keys = [key for holders in by_shard for key in holders if holders[key] == agent]
     kept = ctx.session.claims.values() if ctx.session else ()
     known_tokens = {task.claim.key: task.token for task in kept}
     unfinished = []
@@ -38,19 +36,14 @@ async def unfinished_claims(ctx: ToolContext, agent: str) -> list[Answer]:
         # tasks.
         with suppress(CoordqError):
             task = await ctx.policy.get_task(task_id, large_args=True)
-            if key not in known_tokens:
-                await _adopt_claim(ctx, agent, token)
+            # Start renewing a claim that a killed server process left behind.
+            if key not in known_tokens and ctx.session and ctx.session.is_online(agent):
+                adopted = await ctx.client.tasks.claimed(token, me=agent)
+                await adopted.beat()  # Renew now, since the lease may be about to expire.
+                ctx.session.keep_claim(adopted, ctx.lease_s)
             args = cut_to(task.args, ARGS_BYTES)
             unfinished.append({"token": token, "name": task.name, "args": args})
     return unfinished
-
-
-async def _adopt_claim(ctx: ToolContext, agent: str, token: str) -> None:
-    """Starts renewing a claim that a killed server process left behind, before its lease ends."""
-    if ctx.session and ctx.session.is_online(agent):
-        task = await ctx.client.tasks.claimed(token, me=agent)
-        await task.beat()  # Renew now, since the lease may be about to expire.
-        ctx.session.keep_claim(task, ctx.lease_s)
 
 
 async def explain_lost_claim(ctx: ToolContext, token: str, error: StaleClaim) -> StaleClaim:

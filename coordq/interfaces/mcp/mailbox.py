@@ -1,17 +1,30 @@
-"""Reads as many of an agent's messages as fit into one tool answer, and counts unread messages."""
+"""Reads as many of an agent's messages as fit into one tool answer, and counts unread messages.
+
+A client may die before it sees an answer. So the messages in an answer stay in the mailbox, and the
+client's next call acknowledges them. Redis remembers which they are, since that call may reach
+another server.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+from uuid import uuid4
 
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys
+from coordq.engine.agent_keys import agent_last_read
+from coordq.engine.codes import SETTLEMENT
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError, NotFound
 from coordq.fleet.bus import keys as bus_keys
+from coordq.fleet.bus.calls.receive import Settlement, ack_and_receive
 from coordq.fleet.bus.channel import shard_of_channel
+from coordq.fleet.bus.subscriptions.received_messages import settlements
 from coordq.fleet.topology.current import get_stand_ins
 from coordq.interfaces.mcp.answer_size import CONTENT_MAX, encode, part_of
 from coordq.interfaces.mcp.tool import Answer, without_empty
@@ -24,6 +37,8 @@ if TYPE_CHECKING:
 BROADCASTS: Final = "*"
 COUNTED_MAX: Final = 100
 COUNT_TIMEOUT_S: Final = 5.0
+LAST_READ_S: Final = 30 * 86_400
+"""How long a client can acknowledge its last messages. After that it gets them again."""
 
 
 def fill_answer(deliveries: Sequence[AsyncDelivery], cursor: str) -> tuple[Answer, int]:
@@ -67,6 +82,54 @@ def _envelope(delivery: AsyncDelivery) -> Answer:
         sent_at=format_time(message.sent_ms),
         age=format_age(message.sent_ms),  # A model does not know what time it is.
     )
+
+
+async def remember_read(
+    client: AsyncClient, agent: str, owner: str, deliveries: Sequence[AsyncDelivery]
+) -> bool:
+    """Records the messages that are being returned to the client `owner`; see `names.py`.
+
+    Returns False if there was a record already. A parallel call may then have returned the same
+    messages, so the caller must read again.
+    """
+    entries = [delivery._prefetched.entry for delivery in deliveries]  # noqa: SLF001 - not for users
+    acks = [
+        (shard, ack.group, ack.place, ack.entries)
+        for shard, batch in settlements(SETTLEMENT.ACK, entries).items()
+        for ack in batch
+    ]
+    key, record = _last_read_key(client, agent), json.dumps([owner, acks])
+    if await client.engine.execute(0, "SET", key, record, "NX", "EX", LAST_READ_S):
+        return True
+    await acknowledge_read(client, agent, owner)
+    await forget_read(client, agent)  # The record may be that of an earlier client.
+    return False
+
+
+async def acknowledge_read(client: AsyncClient, agent: str, owner: str) -> None:
+    """Acknowledges the messages that were last returned, if they went to the same client."""
+    record = await client.engine.execute(0, "GET", _last_read_key(client, agent))
+    if not record:
+        return
+    with suppress(*READ_ERRORS):  # With a damaged record, the messages are delivered again.
+        reader, acks = read_json(record)
+        if reader != owner:
+            return
+        for shard, group, place, entries in acks:
+            ack = Settlement(SETTLEMENT.ACK, group, place, tuple(map(tuple, entries)))
+            nonce = uuid4().hex
+            call = ack_and_receive(shard, "mcp", [group], limit=0, nonce=nonce, settlements=[ack])
+            await client.engine.run(call)
+    await forget_read(client, agent)
+
+
+async def forget_read(client: AsyncClient, agent: str) -> None:
+    """Lets the messages that were last returned be delivered again."""
+    await client.engine.execute(0, "DEL", _last_read_key(client, agent))
+
+
+def _last_read_key(client: AsyncClient, agent: str) -> str:
+    return agent_last_read(keys.root(client.namespace, 0), agent)
 
 
 class MessageAnnouncer:

@@ -68,8 +68,7 @@ async def reserve(
 async def is_taken(client: AsyncClient, name: str, owner: str) -> bool:
     """Returns whether an agent name is in use by a worker or another client. Writes nothing."""
     key = agent_owner(keys.root(client.namespace, 0), check_name("agent", name))
-    if stored := await client.engine.execute(0, "GET", key):
-        previous = stored.decode(errors="replace")
+    if previous := await client.engine.execute_text(0, "GET", key):
         return previous != owner and not _may_replace(owner, previous, resume=owner == SHARED_OWNER)
     return bool(await client.catalog.list(agent=name))
 
@@ -105,7 +104,7 @@ def _machine() -> str:
 def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, OverflowError):
+    except ProcessLookupError, OverflowError:
         return False
     except PermissionError:  # The process exists but belongs to another user.
         pass

@@ -39,7 +39,6 @@ from coordq.interfaces.policy.plans import (
 from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
-    from coordq.coordination.plans.items import PlanItem
     from coordq.coordination.plans.model import PlanEvents
     from coordq.coordination.plans.plan import AsyncPlan
     from coordq.fleet.agents.directory import AgentView
@@ -81,9 +80,13 @@ async def plan_show(
     waiting = waiting_items(copy)
     events = await _describe_events(ctx, copy, news)
     if item:
+        fields = copy[item].to_dict()
+        task_name = item_task_name(fields)
+        definition = await ctx.client.catalog.find(task_name) if task_name else None
         return without_empty(
             **events,
-            **await _masked_fields(ctx, copy[item]),
+            # An edit that sends a mask back is rejected, so it cannot overwrite the secret.
+            **mask_item_arguments(fields, definition),
             waits_for=waiting.get(item),
             outcome=await _outcome(ctx, copy[item].task_id),
         )
@@ -134,25 +137,12 @@ async def _describe_events(ctx: ToolContext, plan: PlanView, news: PlanEvents) -
     }
 
 
-async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
-    """Returns a plan item's fields, with secret arguments replaced by a placeholder.
-
-    An edit that sends the placeholder back is rejected, so it cannot overwrite the secret.
-    """
-    fields = item.to_dict()
-    name = item_task_name(fields)
-    return mask_item_arguments(fields, await ctx.client.catalog.find(name) if name else None)
-
-
 async def _outcome(ctx: ToolContext, task_id: str | None) -> Answer:
     """Returns the `task_result` of an item's task, or the reason why it is unavailable."""
     if not task_id:
         return {}
     try:
-        return {
-            "id": task_id,
-            **await task_result(ctx, id=task_id, max_chars=OUTCOME_CHARS),
-        }
+        return {"id": task_id, **await task_result(ctx, id=task_id, max_chars=OUTCOME_CHARS)}
     except CoordqError as error:
         return {"unavailable": error.message}
 
@@ -299,8 +289,16 @@ async def claim_item(
         waiting = waiting_items(replica)
         left.sort(key=lambda name: name in waiting)  # List blocking items before blocked items.
         shown = [item] if item else left[:REASONS_SHOWN]
+        if not left:
+            note = "No item is left to do."
+        elif classify_items(replica, {}).can_progress:
+            note = "No item is free for you now."
+        else:
+            note = (
+                "The plan cannot continue. Tell the lead, and change it only if that is your job."
+            )
         return None, without_empty(
-            note=_why_no_item(replica) if left else "No item is left to do.",
+            note=note,
             counts=dict(Counter(entry.status for entry in replica)),
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
@@ -319,12 +317,6 @@ async def reject_item(ctx: ToolContext, claim: AsyncClaimedTask, item: str, reas
         await finish_with_rejection(claim, item, reason, update=checked_update)
 
 
-def _why_no_item(plan: AsyncPlan) -> str:
-    if classify_items(plan, {}).can_progress:
-        return "No item is free for you now."
-    return "The plan cannot continue. Tell the lead, and change it only if that is your job."
-
-
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Returns the reason why an agent could not claim a plan item."""
     item = plan[name]
@@ -339,10 +331,6 @@ def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     if obstacle and item.status not in ENDED_STATUSES and not is_withheld:
         has_task = "It has a task: enqueue the task with `start` of plan_edit."
         return obstacle.message if isinstance(obstacle, Conflict) else has_task
-    return _advice_for_status(item)
-
-
-def _advice_for_status(item: PlanItem) -> str:
     advice = f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
     return advice if item.status in STATUSES else f"{advice} If it is finished, set it to done."
 

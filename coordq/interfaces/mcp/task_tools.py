@@ -112,7 +112,12 @@ async def task_result(
     if ctx.caller.is_restricted:
         return _public_status(subject)
     details = details or {"why": await ctx.client.tasks.why(id)}
-    return await _full_status(ctx, subject, details, max_chars)
+    if not isinstance(subject, Task):
+        return _flow_status(subject) | details
+    if subject.error and not subject.state.ended:
+        details["last_error"] = shortened(subject.error.get("message", ""), max_chars)
+    details["failed_steps"] = await _failed_steps(ctx, subject, max_chars)
+    return without_empty(state=subject.state, progress=subject.progress, **details)
 
 
 def _public_status(subject: Task | FlowView) -> Answer:
@@ -130,17 +135,6 @@ def _public_status(subject: Task | FlowView) -> Answer:
 
 def _flow_status(flow: FlowView) -> Answer:
     return {"state": flow.state, "nodes": flow.total, "nodes_left": flow.left}
-
-
-async def _full_status(
-    ctx: ToolContext, subject: Task | FlowView, details: Answer, max_chars: int
-) -> Answer:
-    if not isinstance(subject, Task):
-        return _flow_status(subject) | details
-    if subject.error and not subject.state.ended:
-        details["last_error"] = shortened(subject.error.get("message", ""), max_chars)
-    details["failed_steps"] = await _failed_steps(ctx, subject, max_chars)
-    return without_empty(state=subject.state, progress=subject.progress, **details)
 
 
 async def _failed_steps(ctx: ToolContext, task: Task, max_chars: int) -> Any:

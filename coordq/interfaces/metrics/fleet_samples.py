@@ -15,7 +15,7 @@ from coordq.engine.call import chunks
 from coordq.engine.durability import Mode
 from coordq.engine.durability_setting import read_status
 from coordq.engine.scan import scan_pairs
-from coordq.engine.schema import read_info, read_time
+from coordq.engine.schema import read_info
 from coordq.fleet.breakers.api import read_states
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import operations as bus
@@ -97,11 +97,8 @@ class FleetReader:
             for shard, root in enumerate(self._roots)
         ]
 
-    async def _hash(self, key: Callable[[str], str], shard: int = 0) -> dict[str, bytes]:
+    async def _hash(self, key: Callable[[str], str], shard: int = 0) -> dict[str, str]:
         return await scan_pairs(self._engine, shard, "HSCAN", key(self._roots[shard]))
-
-    async def _now_ms(self) -> int:
-        return read_time(await self._engine.execute(0, "TIME"))
 
     async def _read_counters(self) -> AsyncIterator[Sample]:
         counters = self._counters
@@ -141,13 +138,13 @@ class FleetReader:
 
     async def _read_schedules(self) -> AsyncIterator[Sample]:
         firsts = await self._on_each_shard("ZRANGE", keys.schedules, 0, 0, "WITHSCORES")
-        now_ms = await self._now_ms()
+        now_ms = await self._engine.now_ms()
         due_times = [float(score) for _, score in filter(None, firsts)]
         due_ms = min([now_ms, *due_times])
         yield defined.SCHEDULE_DELAY, (), (now_ms - due_ms) / 1000
 
     async def _read_bus(self) -> AsyncIterator[Sample]:
-        now_ms = await self._now_ms()
+        now_ms = await self._engine.now_ms()
         channels: dict[str, ChannelView] = {}
         for shard, root in enumerate(self._roots):
             # Collect all channel names first, and then read the channels by name. Paging by
@@ -188,9 +185,9 @@ class FleetReader:
         for state in ("running", "draining", "stalled"):
             yield defined.WORKERS, (state,), states[state]
         online = {agent.name for info in infos for agent in info.agents}
-        now_ms = await self._now_ms()
+        now_ms = await self._engine.now_ms()
         for name, entry in (await self._hash(agent_keys.external_agents)).items():
-            online_until_ms = count_or_zero(entry.partition(b" ")[0])
+            online_until_ms = count_or_zero(entry.partition(" ")[0])
             if online_until_ms > now_ms:
                 online.add(name)
         registered = await self._engine.execute(0, "HLEN", agent_keys.agents(self._roots[0]))
@@ -201,7 +198,7 @@ class FleetReader:
         engine = self._engine
         root = self._roots[0]
         yield defined.HAS_LEADER, (), (await engine.run(get_leader())).leader is not None
-        state = await engine.execute(0, "HGET", keys.member_list(root), STATE_FIELD)
+        state = await engine.execute_text(0, "HGET", keys.member_list(root), STATE_FIELD)
         yield defined.PARTITIONED, (), len(read_detector_state(state).partitions)
         yield defined.READ_ONLY, (), any(await self._on_each_shard("EXISTS", keys.read_only))
 

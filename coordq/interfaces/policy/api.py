@@ -27,7 +27,6 @@ from coordq.interfaces.policy.routing import (
 )
 from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.history.model import summary_as_task
@@ -37,7 +36,8 @@ from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RQ_JOB, check_n
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import DEFAULTS, UNDECLARED, GivenOptions, merge_options
 from coordq.work.tasks.options.table import TaskOptions
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.blob_reference import INLINE_MAX, VALUE_MAX
+from coordq.work.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -153,7 +153,12 @@ class CallerPolicy:
         definition = await self._check_task(name, options, server_options)
         declared = definition.options if definition else {}
         check_nesting(args)
-        self._count_arguments(args)
+        self._checked_values += count_values(args, REQUEST_VALUES_MAX)
+        if self._checked_values > REQUEST_VALUES_MAX:
+            raise PayloadTooLarge(
+                f"The tasks of a request may have {REQUEST_VALUES_MAX:,} JSON values in their "
+                "arguments. Pass a reference to large values, or send fewer tasks at once."
+            )
         await self.client.catalog.check_arguments(name, args)
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
@@ -163,15 +168,6 @@ class CallerPolicy:
             await check_room(self.client.engine, check_name("queue", queue), size_in_redis)
         declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, merge_options(options, server_options), declared)
-
-    def _count_arguments(self, args: Mapping[str, Any]) -> None:
-        """Counts a task's JSON values towards the request's limit. Raises PayloadTooLarge."""
-        self._checked_values += count_values(args, REQUEST_VALUES_MAX)
-        if self._checked_values > REQUEST_VALUES_MAX:
-            raise PayloadTooLarge(
-                f"The tasks of a request may have {REQUEST_VALUES_MAX:,} JSON values in their "
-                "arguments. Pass a reference to large values, or send fewer tasks at once."
-            )
 
     async def _check_task(
         self, name: str, options: Mapping[str, Any], server_options: Mapping[str, Any]

@@ -11,6 +11,7 @@ from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVEN
 from coordq.errors import InvalidOption, NotFound
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller, permission_denied
+from coordq.work.tasks.options.model import current_tenant
 
 
 def hidden_tags(caller: Caller) -> frozenset[str]:
@@ -31,7 +32,7 @@ class CallerMemory:
     """
 
     def __init__(self, policy: CallerPolicy, agent: str) -> None:
-        tenant = policy.caller.tenant or ""
+        tenant = policy.caller.tenant or current_tenant()  # A tenant's task may start `coordq mcp`.
         self.policy = policy
         self._caller = MemoryCaller(tenant, team="", agent=agent, sees_all_tenants=False)
         self.api = policy.client.memory.using(me=agent or None, tenant=tenant)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.errors import PayloadTooLarge
-from coordq.work.tasks.values.payload import DEPTH_MAX
+from coordq.work.values.payload import DEPTH_MAX
 
 PATH_BYTES_MAX: Final = 64 << 20
 VALUES_MAX: Final = 100_000

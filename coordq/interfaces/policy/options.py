@@ -64,7 +64,10 @@ def check_options(
                 f"{problem}. Leave the option out.",
                 option=option,
             )
-    _refuse_null(options)
+    # A null would unset a default of the server, such as the default queue.
+    for option, value in options.items():
+        if value is None and option in UNSET_BY_NONE:
+            raise InvalidOption(f"{option} cannot be null: leave it out.", option=option)
 
 
 def _needs_declaration(caller: Caller, option: str, value: object) -> bool:
@@ -80,13 +83,6 @@ def _needs_declaration(caller: Caller, option: str, value: object) -> bool:
     # agents, and such tasks are never declared.
     may_run_longer = option in _RUN_BOUNDS and (option, value) != ("max_attempts", 1)
     return caller.is_restricted and may_run_longer
-
-
-def _refuse_null(options: Mapping[str, Any]) -> None:
-    """Rejects a null option that would unset a server default, such as the default queue."""
-    for option, value in options.items():
-        if value is None and option in UNSET_BY_NONE:
-            raise InvalidOption(f"{option} cannot be null: leave it out.", option=option)
 
 
 def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:

@@ -75,20 +75,11 @@ async def check_plan_access(policy: CallerPolicy, name: str, plan: PlanView | No
         )
 
 
-def _mark_edits_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
-    """Makes the edits of a restricted caller keep the plan from running for a tenant later.
+def mark_plan_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
+    """Keeps a plan that a restricted caller has used from running for a tenant later.
 
     The caller's items would otherwise run as that tenant, and could read the tenant's memory.
     """
-    if policy.caller.is_restricted:
-        write = FieldWrite(
-            f"register/{RESTRICTED_EDITOR}", "fields.value", "set", policy.caller.name
-        )
-        plan._replica.added_to_edits.append(write)  # noqa: SLF001 - not for applications
-
-
-def mark_plan_as_restricted(policy: CallerPolicy, plan: PlanView) -> None:
-    """Like `_mark_edits_as_restricted`, for a caller that only starts or claims an item."""
     if policy.caller.is_restricted:
         plan.register(RESTRICTED_EDITOR).set(policy.caller.name)
 
@@ -100,8 +91,13 @@ async def update_plan(
 
     Hold the `edit_lock` from before you open the plan until you have closed it.
     """
-    _mark_edits_as_restricted(policy, plan)
     replica = plan._replica  # noqa: SLF001 - not for applications
+    # Mark the plan together with the edit; `mark_plan_as_restricted` says why.
+    if policy.caller.is_restricted:
+        write = FieldWrite(
+            f"register/{RESTRICTED_EDITOR}", "fields.value", "set", policy.caller.name
+        )
+        replica.added_to_edits.append(write)
     checked = set[str]()
     # Sending work back also repeats items that the edit does not name. Which ones depends on the
     # state of the plan, which can change during a check, so look again after each check.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, get_args
 
 from coordq.base.clock import now_ms
+from coordq.base.file_reader import read_text
 from coordq.base.names import check_name
 from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
 
@@ -91,7 +92,7 @@ class Caller:
 
 
 LOCAL_CALLER: Final = Caller("local", can_write=True, is_shared=True, can_approve=True)
-"""The caller of every request to a server without tokens."""
+"""The caller of MCP over stdio, and of an application that is mounted without tokens."""
 
 
 def read_tokens(path: Path) -> dict[str, Caller]:
@@ -203,9 +204,9 @@ def _version_of(path: Path) -> _FileVersion | None:
 def _read_file(path: Path) -> tuple[dict[str, Caller], list[str]]:
     """Returns the callers of all valid lines, and a message for each problem."""
     try:
-        lines = path.read_text().splitlines()
-    except (OSError, UnicodeError) as error:
-        return {}, [f"The token file {path} cannot be read: {error}."]
+        lines = read_text(path).splitlines()
+    except ValueError as error:
+        return {}, [f"The token file {path}: {error}."]
     callers: dict[str, Caller] = {}
     problems = []
     for number, line in enumerate(lines, 1):

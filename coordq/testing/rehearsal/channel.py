@@ -27,7 +27,7 @@ class Channel:
             if not self._connection.poll(timeout_s):
                 return []
             return list(read_json(self._connection.recv_bytes()))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return ["closed"]
 
     def close(self) -> None:

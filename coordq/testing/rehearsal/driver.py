@@ -19,10 +19,12 @@ from coordq.base.wording import did_you_mean
 from coordq.connection import connect
 from coordq.engine.embedded.data_dir import temporary_url
 from coordq.errors import InvalidInput, NotFound, invalid_agent
+from coordq.testing.inline_hooks import lift_unset_limits
 from coordq.testing.inline_timers import Timers
 from coordq.testing.rehearsal.channel import Channel
-from coordq.testing.rehearsal.model import ACCEPTING_COMMENT, OUTSIDE_A_STEP, Finding, Rehearsal
-from coordq.work.handlers.replay.waits.waits import Approval
+from coordq.testing.rehearsal.model import OUTSIDE_A_STEP, Finding, Rehearsal
+from coordq.work.replay.effects.call_stack import ACCEPTING_COMMENT
+from coordq.work.replay.waits.waits import Approval
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import Task, TaskState
 
@@ -40,7 +42,6 @@ _STOPPED: Final = "It stopped where a wait or a retry would have run a handler a
 _RESULT_UNCHECKED: Final = (
     "The replay stopped before the last effect, so its result was not checked."
 )
-_STATE_UNCHECKED: Final = "State in the process was not checked, since that needs Python 3.12."
 
 
 def rehearse(
@@ -114,6 +115,7 @@ def run_rehearsal(
         settings.overridden(dict.fromkeys(settings.OTHER_SERVERS)),
         connect(temporary_url(folder), namespace="rehearsal") as client,
     ):
+        lift_unset_limits(client)
         return _Driver(client, target, answers).run(task, args, options)
 
 
@@ -153,7 +155,7 @@ class _Driver:
             self._add_warnings_of(task)
             if task.id != task_id and task.state is TaskState.FAILED:
                 self._add_note(task, f"the task {task.name!r} has failed, and was not replayed")
-        unchecked = [] if sys.version_info >= (3, 12) else [_STATE_UNCHECKED]
+        unchecked = []
         refusal = self._reason_not_to_replay()
         if obstacle := refusal or self._replay(tasks):
             unchecked.append(f"The replay in a new process was not checked. {obstacle}")
@@ -211,9 +213,6 @@ class _Driver:
                 if reason and versions == {task.id: task.version for task in self._tasks()}:
                     return reason
                 versions = None
-        return self._reason_for_exit(event)
-
-    def _reason_for_exit(self, event: list[Any]) -> str:
         if event == ["closed"]:
             return "The process that ran the task has exited."
         running = [task for task in self._tasks() if task.state is TaskState.RUNNING]

@@ -8,19 +8,16 @@ graph, is safe as soon as that section has finished.
 from __future__ import annotations
 
 import re
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from coordq.base.handler_state import submitters
-from coordq.testing.rehearsal.call_stack import CallStack, Place, shown_path
-from coordq.testing.rehearsal.clients import WATCHED_SOCKET_USERS
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import OUTSIDE_A_STEP, FindingKind
 from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step, is_inside
-from coordq.work.handlers.replay.identity import current_step, running_task
-from coordq.work.handlers.replay.steps.steps import StepCall
+from coordq.work.replay.effects.call_stack import CallStack, Place, shown_path
+from coordq.work.replay.identity import current_step
+from coordq.work.replay.steps.steps import StepCall
 
 _READING_COMMAND: Final = re.compile(
     r"\s*(\S*/)?(\S+ (--version|--help|-V)\s*$"
@@ -39,6 +36,11 @@ _VARIABLES: Final = re.compile(r"^\s*(\w+=\S*\s+)*")
 """Matches the environment variables at the start of a shell command."""
 _PACKAGES_WITH_HELPERS: Final = ("ctypes", "joblib", "mcp", "platform", "playwright", "uuid")
 """The packages that start programs only to read from them, or to use them as servers."""
+_WATCHED_SOCKET_USERS: Final = (
+    *("aiohttp", "http", "httpcore", "httpcore2", "httplib2", "smtplib", "urllib3"),
+    *("asyncpg", "pymysql"),
+)
+"""The packages whose use of sockets is already explained by a function in `watch_clients`."""
 
 
 @dataclass(frozen=True)
@@ -103,9 +105,8 @@ class EffectCheck:
 
     def record_append(self, path: str) -> None:
         """Records that a file is opened for appending."""
-        self._record_file_effect(
-            path, f"appends to {shown_path(path)}", may_share_transaction=False
-        )
+        action = f"appends to {shown_path(path)}"
+        self._record_file_effect(path, action, may_share_transaction=False)
 
     def _record_file_effect(self, path: str, action: str, *, may_share_transaction: bool) -> None:
         run, stack = caller_outside_steps()
@@ -141,7 +142,7 @@ class EffectCheck:
         """Records that data is sent through a socket. A pair of sockets has no `peer`."""
         if peer:
             address = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else peer
-            self.record_unknown_call(f"sends data to {address}", unless_in=WATCHED_SOCKET_USERS)
+            self.record_unknown_call(f"sends data to {address}", unless_in=_WATCHED_SOCKET_USERS)
 
     def record_unknown_call(self, action: str, *, unless_in: tuple[str, ...] = ()) -> None:
         """Records a call that may have an effect, unless one of these packages makes it."""
@@ -160,8 +161,7 @@ class EffectCheck:
         may_share_transaction: bool = False,
     ) -> None:
         place = run.place_of(stack)
-        if len(stack.places) > 1:  # The line may be in a helper that is also called in steps.
-            action = f"{action}, called from {stack.places[1]},"
+        action = stack.describe(action)
         if kind == "effect" and self._before_effect:
             self._before_effect(run, place, action)
         section_id = run.enclosing_id
@@ -220,7 +220,4 @@ def caller_outside_steps() -> tuple[WatchedRun, CallStack] | tuple[None, None]:
     if run is None or current_step.get() is not None:
         return None, None
     stack = CallStack()
-    # Ignore a thread that a library has started for itself, such as an exporter of traces.
-    is_plain_thread = not running_task() and threading.current_thread() not in submitters
-    is_library_thread = is_plain_thread and not stack.places
-    return (None, None) if stack.is_harmless or is_library_thread else (run, stack)
+    return (None, None) if stack.is_harmless or stack.is_in_library_thread else (run, stack)

@@ -14,19 +14,21 @@ from typing import Final
 
 from coordq.base import clock
 from coordq.base.wording import join_names
-from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place, shown_path
 from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
-from coordq.work.worker.child.startup.release_hash import is_library
+from coordq.work.replay.effects.call_stack import (
+    START_FOLDER,
+    CallStack,
+    Place,
+    is_disposable,
+    shown_path,
+)
+from coordq.work.replay.files.file_versions import walk
 
 SCANNED_MAX: Final = 50_000
-"""The most files that are examined after a command, which may run in a folder such as `/`."""
+"""The most entries that are read after a command. A rehearsal can afford more than a worker."""
 CLOCK_TICK_MS: Final = 20
 """How much older than the clock a file's time may be, since the kernel updates it in ticks."""
 _NAMES_SHOWN: Final = 3
-_DISPOSABLE: Final = re.compile(
-    r"^/(dev|proc|sys)/|(^|/)logs?/|\.(log(\.[^/]*)?|lock|pid|pyc)$|cache", re.IGNORECASE
-)
-"""Matches the paths of devices, logs, locks and caches."""
 _HIDDEN: Final = re.compile(r"(^|/)\.")
 _CURE: Final = "Write into ctx.workspace(). If all workers share the disk, set check_files=False."
 
@@ -66,6 +68,8 @@ class FileCheck:
         """The files and folders that the module `tempfile` has created."""
         self._left_behind: dict[str, str] = {}
         """Maps the temporary files that finished steps have left to the names of those steps."""
+        self._first_reads: dict[str, dict[str, tuple[float, Place]]] = defaultdict(dict)
+        """By task ID, the files that a replay has read, with their times and the reading lines."""
 
     def record_temporary(self, path: str) -> None:
         """Records a file or folder with a random name."""
@@ -77,12 +81,12 @@ class FileCheck:
     def is_safe_to_extend(self, run: WatchedRun, path: str) -> bool:
         """Returns whether a replay starts with a new copy of the file, or the file is a log."""
         is_new = run.is_in_workspace(path) or self._is_temporary(path)
-        return is_new or path in self._runs[run].replaced or _is_disposable(path)
+        return is_new or path in self._runs[run].replaced or is_disposable(path)
 
     def record_write(self, path: str, *, is_emptied: bool = False) -> None:
         """Records that the caller writes a file."""
         run = current_run()
-        if run is None or run.is_in_workspace(path) or _is_disposable(path):
+        if run is None or run.is_in_workspace(path) or is_disposable(path):
             return
         files = self._runs[run]
         files.written.add(path)
@@ -94,9 +98,23 @@ class FileCheck:
 
     def record_read(self, path: str) -> None:
         """Reports a temporary file that a finished step has left, and that is used later."""
-        if (step := self._left_behind.get(path)) and (run := current_run()):
+        run = current_run()
+        if run is None:
+            return
+        if step := self._left_behind.get(path):
             message = f"reads {path}, which {step} wrote. Another machine will not have it. {_CURE}"
             run.report("file", run.place_of(CallStack()), message)
+        is_input = run.dry_replay and path not in self._runs[run].written
+        if is_input and not run.is_in_workspace(path) and not is_disposable(path):
+            with suppress(OSError):
+                read = Path(path).stat().st_mtime * 1000, run.place_of(CallStack())
+                self._first_reads[run.ctx.task_id].setdefault(path, read)
+
+    def changed_input(self, task_id: str, since_ms: int) -> tuple[str, Place] | None:
+        """Returns a file that a replay has read, and that has changed since the task began."""
+        reads = self._first_reads[task_id].items()
+        changed = ((path, place) for path, (at_ms, place) in reads if at_ms > since_ms)
+        return next(changed, None)
 
     def record_command(self, folder: str) -> None:
         """Records that the caller starts a program, whose writes Python does not see."""
@@ -133,25 +151,12 @@ def _files_left_by(run: WatchedRun, write: _Write, files: _RunFiles) -> Iterator
         if Path(write.path).is_file():
             yield write.path
         return
-    for path in islice(_visible_files(write.path), SCANNED_MAX):
+    for path in sorted(filter(None, islice(walk(write.path), SCANNED_MAX))):
         with suppress(OSError):
             status = os.lstat(path)
-            if os.path.samestat(status, os.fstat(2)):
-                continue  # The user has redirected the rehearsal's own output into this file.
             is_new = status.st_ctime * 1000 > write.command_began_ms - CLOCK_TICK_MS
             is_known = path in files.written or run.is_in_workspace(path)
             was_reported = files.left_by_commands.get(path) == status.st_ctime_ns
-            if is_new and not is_known and not was_reported and not _is_disposable(path):
+            if is_new and not is_known and not was_reported and not is_disposable(path):
                 files.left_by_commands[path] = status.st_ctime_ns
                 yield path
-
-
-def _visible_files(root: str) -> Iterator[str]:
-    for folder, subfolders, names in os.walk(root):
-        is_environment = "pyvenv.cfg" in names or folder.endswith("/node_modules")
-        subfolders[:] = [] if is_environment else [one for one in subfolders if one[0] != "."]
-        yield from (f"{folder}/{name}" for name in sorted(names) if name[0] != ".")
-
-
-def _is_disposable(path: str) -> bool:
-    return is_library(path) or bool(_DISPOSABLE.search(shown_path(path)))

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Literal
 
 from coordq.base.json_fields import JSONFields
+from coordq.work.replay.effects.call_stack import ACCEPTING_COMMENT
 
-ACCEPTING_COMMENT: Final = "# coordq: replay-safe"
 OUTSIDE_A_STEP: Final = " outside a step"
 """In the message about an effect, these words separate the call from its consequences."""
 FindingKind = Literal["effect", "connection", "file", "state", "replay", "other"]

@@ -17,22 +17,21 @@ from coordq.base import settings
 from coordq.connection import connect
 from coordq.errors import CoordqError
 from coordq.testing.in_process_worker import InProcessWorker
-from coordq.testing.rehearsal.call_stack import Place, own_packages, shown_path
 from coordq.testing.rehearsal.channel import Channel
 from coordq.testing.rehearsal.effects import advice_for
 from coordq.testing.rehearsal.model import Finding
 from coordq.testing.rehearsal.replay import ReplayCheck
-from coordq.testing.rehearsal.run import WatchedRun, definition_of
-from coordq.testing.rehearsal.state import monitoring
+from coordq.testing.rehearsal.run import WatchedRun
 from coordq.testing.rehearsal.watcher import Watcher
 from coordq.work.handlers import default_client
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.catalog_entry import module_of
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import CallNext, Hooks, Middleware
 from coordq.work.handlers.run_control import stop_reason
+from coordq.work.replay.effects.call_stack import Place, add_own_package, definition_of, shown_path
 from coordq.work.worker.child.containment.process_exit import exit_now
 from coordq.work.worker.child.startup.loader import load
-from coordq.work.worker.child.startup.release_hash import file_of
 
 
 class _Gate(Middleware):
@@ -87,10 +86,9 @@ def _serve(channel: Channel, target: str, send: Callable[[str, Finding], None]) 
     watcher = Watcher(send, partial(_stop, channel))
     gate = _Gate(channel)
     agents = _load(target, gate, watcher)
-    if monitoring:
-        watcher.state.start()
+    watcher.state.start()
     handlers = [handler for agent in agents for handler in agent.handlers.values()]
-    places = {handler.name: definition_of(handler) for handler in handlers}
+    places = {handler.name: definition_of(handler.original) for handler in handlers}
     # Run one task at a time, because a task that has no process of its own here may call os.chdir.
     with connect() as client, InProcessWorker(client, *agents, concurrency=1, drain_timeout=0):
         channel.send("ready", {name: (shown_path(at.path), at.line) for name, at in places.items()})
@@ -110,8 +108,9 @@ def _replay(channel: Channel, target: str, send: Callable[[str, Finding], None])
             run.report("replay", place, f"{action} outside a step. {problem}. {advice_for(action)}")
         stop(f"It stopped before the effect at {place}.")
 
-    check = ReplayCheck(send)
-    agents = _load(target, check, Watcher(send, stop, prevent_effect))
+    watcher = Watcher(send, stop, prevent_effect)
+    check = ReplayCheck(send, watcher.files)
+    agents = _load(target, check, watcher)
     _, *tasks = channel.receive()
     with connect() as client:
         asyncio.new_event_loop().run_until_complete(check.check(client, agents, *tasks))
@@ -133,9 +132,7 @@ def _load(target: str, outermost: Middleware, watcher: Watcher) -> list[Agent]:
         for handler in agent.handlers.values():
             handler.hooks = hooks
             handler.isolation = "none"  # The checks would not see into another process.
-            package = sys.modules.get(handler.original.__module__.partition(".")[0])
-            if path := file_of(package):
-                own_packages.add(path.removesuffix("__init__.py"))
+            add_own_package(module_of(handler))
     return agents
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from coordq.testing.rehearsal.call_stack import Place
 from coordq.testing.rehearsal.effects import caller_outside_steps
 from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
+from coordq.work.replay.effects.call_stack import Place
 
 
 class ReadCheck:

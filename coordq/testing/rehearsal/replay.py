@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq._sync.client import Client
 from coordq.base.json_fields import dump_json, read_json
-from coordq.testing.rehearsal.run import WatchedRun, definition_of
+from coordq.testing.rehearsal.run import WatchedRun
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import CallNext, Middleware
-from coordq.work.tasks.model import TaskState
+from coordq.work.replay.effects.call_stack import Place, definition_of, shown_path
+from coordq.work.tasks.model import Task, TaskState
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.replay_check import ReplayResult, open_checker
 
 if TYPE_CHECKING:
+    from coordq.testing.rehearsal.files import FileCheck
     from coordq.testing.rehearsal.model import Finding
 
 TIMEOUT_S: Final = 120.0
@@ -39,10 +41,12 @@ class ReplayCheck(Middleware):
 
     Args:
         send: Called with the ID of a task and a finding.
+        files: Knows which files each replay has read.
     """
 
-    def __init__(self, send: Callable[[str, Finding], None]) -> None:
+    def __init__(self, send: Callable[[str, Finding], None], files: FileCheck) -> None:
         self._send = send
+        self._files = files
         self._runs_to_end = False
         self._run: WatchedRun | None = None
         self._result: bytes | None = None
@@ -73,9 +77,9 @@ class ReplayCheck(Middleware):
                 has_succeeded = task.state is TaskState.SUCCEEDED
                 self._runs_to_end = has_succeeded and task.id not in with_effects
                 self._run, self._result, self._has_raised = None, None, False
-                self._report(await checker.check(journal), task.result)
+                self._report(await checker.check(journal), task)
 
-    def _report(self, replay: ReplayResult, first_result: object) -> None:
+    def _report(self, replay: ReplayResult, task: Task) -> None:
         run = self._run
         if run is None:  # The task has no steps or waits, so there was nothing to replay.
             return
@@ -89,14 +93,25 @@ class ReplayCheck(Middleware):
             return
         elif self._result is None:
             problem = "makes a step or wait that the first run did not make"
-        elif (result := read_json(self._result)) != first_result:
-            texts = [dump_json(one).decode() for one in (result, first_result)]
+        elif (result := read_json(self._result)) != task.result:
+            texts = [dump_json(one).decode() for one in (result, task.result)]
             is_fault = _TIMES.sub("", texts[0]) != _TIMES.sub("", texts[1])
             problem = "returns {}, but the first run returned {}".format(*_differing_parts(texts))
         else:
             return
-        message = f"a replay in a new process {problem}.{f' {_CURE}' if is_fault else ''}"
-        run.report("replay", definition_of(run.handler), message, is_fault=is_fault)
+        message = f"a replay in a new process {problem}."
+        if is_fault:
+            run.report("replay", *self._blame(run, task, message))
+        else:
+            run.report("replay", definition_of(run.handler.original), message, is_fault=False)
+
+    def _blame(self, run: WatchedRun, task: Task, message: str) -> tuple[Place, str]:
+        """Returns the line that has probably caused a fault, and the message with its cure."""
+        if changed := self._files.changed_input(task.id, task.created_ms):
+            path, place = changed
+            cause = f"reads {shown_path(path)}, which the first run has written later"
+            return place, f"{cause}. So {message} Read the file in ctx.step."
+        return definition_of(run.handler.original), f"{message} {_CURE}"
 
 
 def _differing_parts(texts: list[str]) -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -10,14 +9,14 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from coordq.base.handler_state import inherit_variables, inherited_variables
-from coordq.testing.rehearsal.call_stack import CallStack, Place, shown_path
 from coordq.testing.rehearsal.model import Finding, FindingKind
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.replay.order.dry_replay import DryReplay
-from coordq.work.handlers.replay.steps.steps import StepCall
+from coordq.work.journal.model import STEP
+from coordq.work.replay.effects.call_stack import CallStack, Place, definition_of, shown_path
+from coordq.work.replay.order.dry_replay import DryReplay
+from coordq.work.replay.steps.steps import StepCall
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.journal.model import STEP
 
 # ruff: noqa: SLF001 - the checks read the internals of a context only through this module
 
@@ -65,7 +64,7 @@ class WatchedRun:
 
     def place_of(self, stack: CallStack) -> Place:
         """Returns the line to report for a call. A library's own thread has no such line."""
-        return stack.places[0] if stack.places else definition_of(self.handler)
+        return stack.places[0] if stack.places else definition_of(self.handler.original)
 
     def report(
         self, kind: FindingKind, place: Place, message: str, *, is_fault: bool = True
@@ -81,12 +80,6 @@ def current_run() -> WatchedRun | None:
     inherit_variables()
     run = watched_run.get()
     return None if run is None or run.is_over else run
-
-
-def definition_of(handler: Handler) -> Place:
-    """Returns the line at which a handler is defined."""
-    code = getattr(inspect.unwrap(handler.original), "__code__", None)
-    return Place(code.co_filename, code.co_firstlineno) if code else Place(handler.name, 0)
 
 
 def is_inside(inner_id: str, outer_id: str) -> bool:

@@ -10,8 +10,6 @@ from contextlib import suppress
 from functools import cache
 from typing import Final, Literal, NamedTuple
 
-from coordq.testing.rehearsal.model import ACCEPTING_COMMENT
-
 FILLING_METHODS: Final = frozenset({"extend", "setdefault", "update"})
 _CHANGING_METHODS: Final = FILLING_METHODS | frozenset(
     "add append appendleft clear discard insert pop popitem popleft remove reverse sort".split()  # noqa: SIM905
@@ -41,16 +39,13 @@ class SourceFile:
         """Maps each function's first line to the names that it tests, and the line of each test."""
         self.cached_functions: set[int] = set()
         """The first lines of the functions with a decorator such as `functools.cache`."""
-        lines = linecache.getlines(path)
-        self.accepted_lines = {n for n, line in enumerate(lines, 1) if ACCEPTING_COMMENT in line}
         with suppress(SyntaxError):
-            self._visit(ast.parse("".join(lines)))
+            self._visit(ast.parse("".join(linecache.getlines(path))))
         for uses in self.uses.values():  # Python evaluates the right side of an assignment first.
             uses.sort(key=lambda use: use.action != "read")
 
     def _visit(self, node: ast.AST, *, is_statement: bool = False) -> None:
         children = list(ast.iter_child_nodes(node))
-        self._extend_acceptance(node)
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 self._record_function(node)
@@ -70,13 +65,6 @@ class SourceFile:
                 children = list(_inner_expressions(node))
         for child in children:
             self._visit(child, is_statement=isinstance(node, ast.Expr))
-
-    def _extend_acceptance(self, node: ast.AST) -> None:
-        # A formatter that wraps a statement moves its comment to the last line.
-        if isinstance(node, ast.stmt) and not hasattr(node, "body"):
-            lines = range(node.lineno, (node.end_lineno or 0) + 1)
-            if not self.accepted_lines.isdisjoint(lines):
-                self.accepted_lines.update(lines)
 
     def _record_function(self, function: _Function) -> None:
         first_line = min(node.lineno for node in [function, *function.decorator_list])

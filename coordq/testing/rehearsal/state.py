@@ -18,11 +18,12 @@ import threading
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from inspect import CO_OPTIMIZED
+from sys import monitoring
 from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from coordq.testing.rehearsal.call_stack import CallStack, Place, is_own
+from coordq.base.source_files import file_of
 from coordq.testing.rehearsal.references import (
     CONTENT,
     Reference,
@@ -34,10 +35,8 @@ from coordq.testing.rehearsal.references import (
 )
 from coordq.testing.rehearsal.run import WatchedRun, current_run, is_inside
 from coordq.testing.rehearsal.source import FILLING_METHODS, Use, source_file
-from coordq.work.worker.child.startup.release_hash import file_of
+from coordq.work.replay.effects.call_stack import CallStack, Place, is_own
 
-monitoring: Final[Any] = getattr(sys, "monitoring", None)
-"""None on Python 3.11."""
 TOOL_ID: Final = 3
 """An ID that Python does not reserve for debuggers, coverage or profilers. ddtrace takes 4."""
 VISITS_MAX: Final = 1000
@@ -89,7 +88,7 @@ class _TaskChanges:
 
 
 class StateCheck:
-    """Watches the application's lines. It needs Python 3.12 or later."""
+    """Watches the application's lines."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, _TaskChanges] = defaultdict(_TaskChanges)
@@ -178,8 +177,7 @@ class StateCheck:
                 if is_changed and (earlier is None or earlier.fillers):
                     task.lost[owner][key] = change
         self._visits.clear()
-        if monitoring:
-            monitoring.restart_events()
+        monitoring.restart_events()
 
     def record_end(self, run: WatchedRun) -> None:
         """Prepares for the task's next run."""
@@ -262,9 +260,8 @@ class _Line:
                 if isinstance(key, str) and not reference.is_item:  # It may belong to the class.
                     found.append(task.lost.get(id(type(reference.owner)), {}).get(key))
             if reads_content and self._is_deep and reference is path[-1]:
-                for inner in filter(
-                    is_container, reachable(reference.value, with_attributes=False)
-                ):
+                inside = reachable(reference.value, with_attributes=False)
+                for inner in filter(is_container, inside):
                     found += task.lost.get(id(inner), {}).values()
             for change in filter(None, found):
                 self._report(reference, change)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
+import socket
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from coordq.testing.rehearsal.call_stack import START_FOLDER, CallStack, Place
-from coordq.testing.rehearsal.clients import watch_clients, wrap_all
+from coordq.base.import_hooks import when_imported
 from coordq.testing.rehearsal.effects import EffectCheck
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import Finding
@@ -20,9 +20,11 @@ from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step,
 from coordq.testing.rehearsal.state import StateCheck
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import CallNext, Middleware
-from coordq.work.handlers.replay import observer
-from coordq.work.handlers.replay.steps.steps import StepCall, set_temporarily
 from coordq.work.handlers.run_control import stop_reason
+from coordq.work.replay import observer
+from coordq.work.replay.effects.call_stack import START_FOLDER, CallStack, Place
+from coordq.work.replay.effects.clients import ClientCall, watch_clients, wrap_all
+from coordq.work.replay.steps.steps import StepCall, set_temporarily
 from coordq.work.tasks.control_exceptions import ContinuedAsNew
 
 _SHELL: Final = re.compile(r"^\S*sh -l?c ")
@@ -44,8 +46,8 @@ class Watcher(Middleware):
         before_effect: Callable[[WatchedRun, Place, str], None] | None = None,
     ) -> None:
         self._send = send
-        self._files = FileCheck()
-        self._effects = EffectCheck(self._files, stop, before_effect)
+        self.files = FileCheck()
+        self._effects = EffectCheck(self.files, stop, before_effect)
         self._reads = ReadCheck()
         self.state = StateCheck()
         self._runs: dict[str, WatchedRun] = {}
@@ -57,9 +59,45 @@ class Watcher(Middleware):
     def install(self) -> None:
         """Installs the hooks, which stay for the life of the process."""
         observer.observers.append(self)
-        watch_clients(self._effects, self._reads)
-        wrap_all("Popen", ("__init__",), self._on_new_process, subprocess)
+        watch_clients(self)
+        watched: list[tuple[str, str, tuple[str, ...], Callable[..., None]]] = [
+            ("psycopg2", "", ("connect",), self._on_psycopg2),
+            ("mcp.client.session", "ClientSession", ("call_tool",), self._on_mcp_tool),
+            ("socket", "socket", ("send", "sendall", "sendmsg"), self._on_sent_data),
+            ("ssl", "SSLSocket", ("send",), self._on_sent_data),
+            ("subprocess", "Popen", ("__init__",), self._on_new_process),
+            # uvloop raises no audit event for its commands.
+            ("uvloop", "Loop", ("subprocess_exec",), self._on_uvloop_command),
+            ("uvloop", "Loop", ("subprocess_shell",), partial(self._on_uvloop_command, in_sh=True)),
+        ]
+        for module, owner, names, before in watched:
+            when_imported(module, partial(wrap_all, owner, names, before))
         sys.addaudithook(self._on_audit_event)
+
+    def is_watching(self) -> bool:
+        """Returns whether the caller belongs to a run."""
+        return current_run() is not None
+
+    def on_client_call(self, call: ClientCall) -> None:
+        """Passes a request, a mail or an SQL statement to the checks."""
+        for resource in call.reads:
+            self._reads.record_read(resource)
+        if call.changes:
+            self._reads.record_write(call.changes)
+        if call.file and (call.changes or call.action):
+            self._effects.record_sqlite_write(call.file, call.action)
+        elif call.action:
+            self._effects.record_write(call.action, may_share_transaction=call.is_sql)
+
+    def _on_psycopg2(self, *_: object, **__: object) -> None:
+        orms = "django", "sqlalchemy"
+        self._effects.record_unknown_call("connects with psycopg2", unless_in=orms)
+
+    def _on_mcp_tool(self, _session: object, name: str, *_: object, **__: object) -> None:
+        self._effects.record_unknown_call(f"calls the MCP tool {name!r}")
+
+    def _on_sent_data(self, connection: socket.socket, *_: object, **__: object) -> None:
+        self._effects.record_sent_data(connection.getpeername())
 
     async def wrap_run(self, ctx: Context, call_next: CallNext) -> Any:
         run = self._runs[ctx.task_id] = WatchedRun(ctx, self._send)
@@ -86,7 +124,7 @@ class Watcher(Middleware):
         if not step.options.is_record:
             self._effects.record_later_call(run, step.id)
             self._reads.record_finished_step(run, step.id)
-        self._files.record_finished_step(run, step.id, description)
+        self.files.record_finished_step(run, step.id, description)
         self.state.record_finished_step(run, step.id, description)
         before, place = self._changed_folder.pop(step.id, ("", None))
         if place and before != str(Path.cwd()):
@@ -112,9 +150,9 @@ class Watcher(Middleware):
             case "open", [str() | bytes() | os.PathLike() as file, _, int(flags)]:
                 self._on_open(_absolute(file), flags)
             case "os.rename", [_, target, *_]:
-                self._files.record_write(_absolute(target), is_emptied=True)
+                self.files.record_write(_absolute(target), is_emptied=True)
             case "tempfile.mkstemp" | "tempfile.mkdtemp", [path]:
-                self._files.record_temporary(_absolute(path))
+                self.files.record_temporary(_absolute(path))
             case "subprocess.Popen", [_, words, folder, _]:
                 self._on_command(" ".join(map(os.fsdecode, words)), _absolute(folder or "."))
             case "os.system", [command]:
@@ -127,21 +165,29 @@ class Watcher(Middleware):
         if flags & os.O_APPEND:
             self._effects.record_append(path)
         if not flags & os.O_TRUNC:
-            self._files.record_read(path)
+            self.files.record_read(path)
         if flags & (os.O_WRONLY | os.O_RDWR):
-            self._files.record_write(path, is_emptied=bool(flags & os.O_TRUNC))
+            self.files.record_write(path, is_emptied=bool(flags & os.O_TRUNC))
+
+    def _on_uvloop_command(
+        self, _loop: object, _protocol: object, *words: Any, in_sh: bool = False, **options: Any
+    ) -> None:
+        command = " ".join(map(os.fsdecode, ("sh", "-c", *words) if in_sh else words))
+        self._on_command(command, _absolute(options.get("cwd") or "."))
 
     def _on_command(self, command: str, folder: str) -> None:
         is_shell = bool(_SHELL.match(command))
         self._effects.record_command(_SHELL.sub("", command), folder, is_shell=is_shell)
-        self._files.record_command(folder)
+        self.files.record_command(folder)
 
 
 def _is_running(process: Any) -> bool:
     try:
+        if not hasattr(os, "waitid"):  # Not every Unix has it.
+            return process.poll() is None
         # Unlike `poll`, this leaves the exit status to the application.
         return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
-    except (AttributeError, TypeError, ChildProcessError):  # It has not started, or was reaped.
+    except AttributeError, TypeError, ChildProcessError:  # It has not started, or was reaped.
         return False
 
 

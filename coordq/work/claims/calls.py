@@ -9,20 +9,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, fields
 from typing import Any, Final
 
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import check_shape
-from coordq.engine.call import Call, paged
+from coordq.base.untrusted_data import read_as
+from coordq.engine.call import Call, as_dict, as_text, paged
 from coordq.errors import Refused
 from coordq.work.tasks.calls.claim import WORKERS_ONLY, Claim, can_serve, read_claim
 from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
 from coordq.work.tasks.options.builtin_names import EXPAND, RESERVED, SYNTHESIZE
-from coordq.work.tasks.record import (
-    state_letter,
-)
+from coordq.work.tasks.record import state_letter
 
 ROUTES_PAGE: Final = 1000
 """The maximum number of routes with ready tasks that one Redis call reads."""
@@ -76,16 +74,8 @@ class Claimant:
 
 def read_claimant(text: bytes) -> Claimant:
     """Parses a claimant stored by `list_ready_routes`. Raises one of READ_ERRORS if malformed."""
-    name, role, capabilities, names, queues, lease_ms, allow_declared = read_json(text)
-    return Claimant(
-        name=check_shape(name, str),
-        role=check_shape(role, str),
-        capabilities=tuple(check_shape(capabilities, [str])),
-        names=tuple(check_shape(names, [str])),
-        queues=tuple(check_shape(queues, [str])),
-        lease_ms=int(lease_ms),
-        allow_declared=tuple(check_shape(allow_declared, [str])),
-    )
+    names = (field.name for field in fields(Claimant))
+    return read_as(Claimant, dict(zip(names, read_json(text), strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,12 +114,12 @@ class ClaimStatus:
     """The task's result or last error as JSON. Empty until the claim has ended."""
 
 
-def routes_of(lists: Sequence[bytes]) -> list[str]:
+def routes_of(lists: Sequence[str]) -> list[str]:
     """Extracts the routes from the members of a queue's `ready-index` sorted set.
 
     Each member has the form `<priority digit><route>[~...]`. See lua/tasks/lib/ready_lists.lua.
     """
-    return [member[1:].partition(b"~")[0].decode(errors="replace") for member in lists]
+    return [member[1:].partition("~")[0] for member in lists]
 
 
 def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
@@ -138,27 +128,16 @@ def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
     text = json.dumps(astuple(claimant))
 
     def read(reply: Any) -> ReadyRoutes:
-        ready_lists, has_expired_leases, has_due, has_outbox, has_preference = reply
-        return ReadyRoutes(
-            routes=dict(zip(queues, map(routes_of, ready_lists), strict=True)),
-            has_expired_leases=bool(has_expired_leases),
-            has_due=bool(has_due),
-            has_outbox=bool(has_outbox),
-            has_preference=bool(has_preference),
-        )
+        ready_lists, *flags = reply
+        routes = dict(zip(queues, map(routes_of, ready_lists), strict=True))
+        return ReadyRoutes(routes, *map(bool, flags))
 
     return Call("tasks/list_ready_routes", shard, (text, ROUTES_PAGE // len(queues), *queues), read)
 
 
-def list_external_claims(shard: int) -> Call[dict[bytes, str]]:
+def list_external_claims(shard: int) -> Call[dict[str, str]]:
     """Reads the claims held by outside agents, as a mapping from claim key to agent name."""
-
-    def read(reply: Any) -> dict[bytes, str]:
-        _cursor, keys_and_names = reply
-        pairs = zip(keys_and_names[::2], keys_and_names[1::2], strict=True)
-        return {key: name.decode(errors="replace") for key, name in pairs}
-
-    return paged("claims/list", shard, (), read)
+    return paged("claims/list", shard, (), lambda reply: as_dict(reply[1]))
 
 
 def renew_claim(
@@ -186,10 +165,10 @@ def renew_claim(
         if claim.unreadable:
             raise unrecognized_record(task_id)
         state = BY_LETTER[state_letter(record)]
-        holder = worker.decode(errors="replace")
-        return ClaimStatus(standing.decode(), claim, state, holder, ran_ms, outcome)
+        return ClaimStatus(as_text(standing), claim, state, as_text(worker), ran_ms, outcome)
 
-    return Call("claims/renew", shard_of(task_id), (key, lease_ms, int(with_args), me), read)
+    args = (key, lease_ms, int(with_args), me)
+    return Call("claims/renew", shard_of(task_id), args, read, raw=True)
 
 
 def free_plan_results(shard: int) -> Call[bool]:

@@ -110,7 +110,7 @@ DUE_PAGES_MAX: Final = 20
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 4000
 """The maximum number of claim attempts on one shard before moving on to the next shard."""
-_FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
+_FINAL_ERRORS: Final = (*READ_ERRORS, TooFewAnswers, Conflict, StaleClaim)
 """Errors that fail the task being prepared, because a retry would not fix them."""
 _log = logging.getLogger("coordq.client")
 # Matches a claim token, `<task id>.<fence>[.<lease_ms>]`, such as "<task id>.3.60000". The fence is
@@ -189,7 +189,8 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
         has_more = len(first_page) == ROUTES_PAGE // len(ready.routes)
         routes = await _served(engine, claimant, first_page, ROUTES_MAX)
         while has_more and not routes:
-            lists = await engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
+            span = (start, start + ROUTES_PAGE - 1)
+            lists = await engine.execute_text(shard, "ZRANGE", index, *span)
             start += len(lists)
             has_more = len(lists) == ROUTES_PAGE
             routes = await _served(engine, claimant, routes_of(lists), ROUTES_MAX)
@@ -251,7 +252,7 @@ async def _maintain_shard(engine: AsyncEngine, shard: int, ready: ReadyRoutes) -
 async def reclaim_unless_recovering(engine: AsyncEngine, shard: int) -> None:
     """Reclaims expired leases, unless this client has just had an outage.
 
-    Redis itself notices an outage only in a fleet with workers or a supervisor.
+    Redis itself notices an outage only if somebody was calling it regularly.
     """
     if not engine.last_outage.is_recent:
         await engine.run(reclaim_expired(shard))
@@ -400,10 +401,8 @@ async def with_inputs(engine: AsyncEngine, claim: Claim) -> Claim:
 
 async def external_holders(engine: AsyncEngine) -> list[str]:
     """Returns the agent name for each claim held by an outside agent."""
-    holders: dict[bytes, str] = {}
-    for shard in range(engine.shards):
-        holders |= await engine.run(list_external_claims(shard))
-    return list(holders.values())
+    by_shard = await engine.run_on_shards(list_external_claims)
+    return [name for holders in by_shard for name in holders.values()]
 
 
 def _read_claimants(texts: list[bytes]) -> list[Claimant]:

@@ -21,10 +21,10 @@ from coordq.errors import (
     too_large,
 )
 from coordq.work.claims.calls import Claimant
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import dump_args
 
 PLAN_ITEMS_QUEUE: Final = "plan-items"
 """The queue whose tasks represent claimed plan items. No worker serves it."""

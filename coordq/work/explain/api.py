@@ -38,6 +38,8 @@ from coordq.work.explain.sentences import (
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.explain.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.flows.lookup import get_flow_view
+from coordq.work.journal.api import get_children, get_steps
+from coordq.work.journal.rewind.api import read_advice
 from coordq.work.limits.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
@@ -47,13 +49,11 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history.api import find_summary
-from coordq.work.tasks.journal.api import get_children, get_steps
 from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues.stats import read_workers
-from coordq.work.tasks.rewind.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """The maximum number of a task's children that an explanation reads."""
@@ -103,7 +103,7 @@ async def _read_claimants(engine: AsyncEngine, details: queries.TaskDetails) -> 
 
 async def _read_read_only(engine: AsyncEngine, shard: int) -> ReadOnlyMode | None:
     key = keys.read_only(keys.root(engine.namespace, shard))
-    return parse_read_only(await engine.execute(shard, "GET", key))
+    return parse_read_only(await engine.execute_text(shard, "GET", key))
 
 
 async def _explain_stalled_children(engine: AsyncEngine, task: Task) -> str:
@@ -189,7 +189,7 @@ async def _explain_place(engine: AsyncEngine, place: OrderedPlace) -> str:
     """
     try:
         first = await engine.run(queries.get_task(place.first_id))
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         advice = "Its record cannot be read. Free the key with `coordq queue audit --repair`."
         return explain_place(place, "unknown", advice)
     return explain_place(place, first.task.name, await _explain_state(engine, first))
@@ -248,10 +248,10 @@ async def _handed_over_to(engine: AsyncEngine, task: Task) -> str | None:
         return None
     shard = shard_of(task.id)
     root = keys.root(engine.namespace, shard)
-    reservation: bytes | None = await engine.execute(shard, "GET", keys.reservation(root, task.id))
+    reservation = await engine.execute_text(shard, "GET", keys.reservation(root, task.id))
     if reservation is None:
         return None
-    process, _, _ = reservation.decode(errors="replace").partition(" ")
+    process, _, _ = reservation.partition(" ")
     offer = await engine.execute(shard, "ZSCORE", keys.reroute(root, process), task.id)
     return None if offer is None else process
 
@@ -266,7 +266,7 @@ async def _explain_step_retries(engine: AsyncEngine, task: Task) -> str:
         return ""
     try:
         steps = await get_steps(engine, task.id, load_blobs=False)
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return ""
     return explain_step_retries(task, steps)
 

@@ -14,22 +14,27 @@ from typing import Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import closest, join_names, one_line, pluralize
-from coordq.engine.codes import END_NOTICE, WAITS_FOR
+from coordq.engine.codes import CRASHES, END_NOTICE, WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.limits.calls import LimitWait, OrderedPlace
+from coordq.work.journal.model import RETRYING, StepRecord
+from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.history.model import TaskSummary, summary_as_task
-from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
-from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step
+from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step, step_name
 from coordq.work.tasks.options.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
-from coordq.work.tasks.options.spec import SUSPECT_CRASHES, read_requirement
+from coordq.work.tasks.options.spec import read_requirement
 from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 from coordq.work.tasks.stored_waits import open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8
+_CAUSES_OF_HOLDS: Final = {
+    "effect-repeated": "its replay would repeat an effect",
+    "files-missing": "its replay does not find the files of its finished steps",
+    "state-lost": "its replay cannot restore what a tool has changed",
+}
 _ADVICE: Final = {
     "draining": " (shutting down: start another worker)",
     "stalled": (
@@ -82,7 +87,9 @@ def _obstacle_in_queue(
         return Obstacle.PAUSED
     if task.queue == PLAN_ITEMS_QUEUE:
         return Obstacle.PLAN_ITEM
-    if not claimant_names and explain_unserved(task.queue, task.spec.route, workers):
+    lacks_limit = details.limit_wait is not None and details.limit_wait.view.is_unset
+    is_unserved = not claimant_names and explain_unserved(task.queue, task.spec.route, workers)
+    if is_unserved and not lacks_limit:
         return Obstacle.UNSERVED
     if details.limit_wait:
         return Obstacle.LIMIT
@@ -137,9 +144,8 @@ def _explain_held(details: TaskDetails) -> str:
     task = details.task
     release = (task.error or {}).get("release")
     code = f"release {release}" if release else "its worker"
-    cause = f"the code of {code} does not match its journal"
-    if (task.error or {}).get("code") == "files-missing":
-        cause = "its replay does not find the files of its finished steps"
+    mismatch = f"the code of {code} does not match its journal"
+    cause = _CAUSES_OF_HOLDS.get((task.error or {}).get("code", ""), mismatch)
     sentences = [f"It is held, because {cause}.", _message(task)]
     if not details.cleans_up:
         sentences.append(
@@ -385,7 +391,7 @@ def _explain_running(task: Task) -> str:
     if task.name == VERDICT and task.progress:
         return f"It waits for judges. {task.progress.get('message', '')}{asked}"
     suspect = ""
-    if task.crashes >= SUSPECT_CRASHES:
+    if task.crashes >= CRASHES.SUSPECT:
         suspect = " It was in several crashes, so it is a suspect, and may be waiting for its turn."
     return (
         f"It is running on {task.worker}, attempt {task.attempt}; "
@@ -547,7 +553,7 @@ def _explain_position(
 def _explain_limit(wait: LimitWait) -> str:
     view = wait.view
     limit = wait.view.limit
-    if limit is None and view.paused_ms == 0:
+    if limit is None and view.paused_ms == 0 and not view.is_unset:
         return (
             f"It waited for limit {view.limiter!r}, which was removed: "
             "it may start at the next claim."
@@ -561,6 +567,13 @@ def _explain_limit(wait: LimitWait) -> str:
     return f"It waits for limit {view.limiter!r}{allows}: {position}; {_when_limit_allows(wait)}."
 
 
+def _why_limit_is_closed(view: LimitView) -> str:
+    if view.is_unset:
+        command = f"`coordq queue limit set {view.limiter.partition(':')[0]}`"
+        return f"the limit was never set. Run {command} with its settings, or with --unlimited"
+    return f"{view.running} running tasks or steps hold all its permits, and one has to end first"
+
+
 def _when_limit_allows(wait: LimitWait) -> str:
     view = wait.view
     limit = wait.view.limit
@@ -569,9 +582,7 @@ def _when_limit_allows(wait: LimitWait) -> str:
     if view.paused_ms:
         return f"the limit is paused for another {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:
-        return (
-            f"{view.running} running tasks or steps hold all its permits, and one has to end first"
-        )
+        return _why_limit_is_closed(view)
     if limit is not None and limit.quota is not None:
         quota_units, _period = limit.quota
         next_start = format_duration(view.next_start_ms)
@@ -728,16 +739,16 @@ def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
     return parse_object(fields.get("wait", b"{}"))
 
 
-def _describe_wait(task: Task, wait: Mapping[str, Any], *, named: bool = False) -> str:
+def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
     match wait.get("kind"):
         case "first":
-            causes = [_describe_wait(task, other, named=True) for other in open_conditions(wait)]
+            causes = [_describe_wait(task, other) for other in open_conditions(wait)]
             causes = list(dict.fromkeys(causes))
             if len(causes) > SHOWN_MAX:
                 causes[SHOWN_MAX:] = [f"for {len(causes) - SHOWN_MAX} more"]
             return ", or ".join(causes)
         case "approval":
-            request = f" --request {wait.get('request')}" if named else ""
+            request = f" --request {wait['request']}" if wait.get("request") else ""
             key = f" of {wait['key']!r}" if wait.get("key") else ""
             number = f" (#{wait['occurrence']})" if wait.get("occurrence", 1) != 1 else ""
             return f"for an approval{key}{number}: `coordq approve {task.id}{request}`"

@@ -117,12 +117,12 @@ class StuckWaitReader(WaitGraphReader):
             return None
         root = self._root(LIMITS_SHARD)
         tasks = await self._members(LIMITS_SHARD, keys.limit_permits(root, limiter), TASKS_MAX)
-        permits = await self._engine.execute(
+        permits = await self._engine.execute_text(
             LIMITS_SHARD, "SRANDMEMBER", keys.step_permits(root, limiter), TASKS_MAX
         )
         if len(tasks) + len(permits) < limit.concurrency:
             return None
-        holders = {*tasks, *(permit[-LENGTH.ID :].decode(errors="replace") for permit in permits)}
+        holders = {*tasks, *(permit[-LENGTH.ID :] for permit in permits)}
         return Need(tuple(sorted(holders)), len(holders))
 
     async def _awaited_by(self, wait: Mapping[str, Any], needed: Sequence[str]) -> list[str]:

@@ -23,9 +23,8 @@ from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import keys
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.codes import LENGTH
+from coordq.engine.codes import LENGTH, TASKS
 from coordq.engine.scan import scan_set
-from coordq.engine.schema import read_time
 from coordq.errors import FlowNotFound, UnrecognizedData
 from coordq.work.explain.deadlock import Deadlock, DeadlockFinder, Need, Waiter
 from coordq.work.explain.sentences import read_wait
@@ -43,8 +42,6 @@ TASKS_MAX: Final = 1000
 LIMITERS_MAX: Final = 5000
 """The maximum number of limiters with waiting tasks that `find_deadlocks` checks."""
 PAGE: Final = 100
-FRESH_MS: Final = 3000
-"""How long a handler's wait stays valid in Redis. A blocked handler renews it every second."""
 CONFIRM_EVERY_S: Final = 0.25
 _NOT_STARTED: Final = (TaskState.READY, TaskState.SCHEDULED)
 
@@ -61,8 +58,10 @@ async def find_deadlocks(engine: AsyncEngine) -> list[Deadlock]:
         root = keys.root(engine.namespace, shard)
         limiters = await scan_set(engine, shard, keys.limits_with_waiting(root))
         for limiter in sorted(limiters)[: LIMITERS_MAX // engine.shards]:
-            entries = await engine.execute(shard, "ZRANGE", keys.limit_waiting(root, limiter), 0, 0)
-            first_ids += (entry[: LENGTH.ID].decode(errors="replace") for entry in entries)
+            entries = await engine.execute_text(
+                shard, "ZRANGE", keys.limit_waiting(root, limiter), 0, 0
+            )
+            first_ids += (entry[: LENGTH.ID] for entry in entries)
     return (await _search(engine, first_ids)).find_all()
 
 
@@ -72,8 +71,8 @@ async def find_awaited_held_tasks(engine: AsyncEngine, subject: str) -> list[str
     sizes = [await engine.execute(shard, "ZCARD", key) for shard, key in enumerate(indexes)]
     if not any(sizes):
         return []
-    now_ms = read_time(await engine.execute(0, "TIME"))
-    graph = await WaitGraphReader(engine, now_ms - FRESH_MS).read([subject])
+    now_ms = await engine.now_ms()
+    graph = await WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
     awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
     held: list[str] = []
     for ids in by_shard(awaited):
@@ -91,12 +90,12 @@ async def _search(engine: AsyncEngine, ids: Sequence[str]) -> DeadlockFinder:
     blocked handler renews its wait every second, and the later reads ignore waits that were not
     renewed.
     """
-    began_ms = read_time(await engine.execute(0, "TIME"))
-    suspected = await WaitGraphReader(engine, began_ms - FRESH_MS).read(ids)
+    began_ms = await engine.now_ms()
+    suspected = await WaitGraphReader(engine, began_ms - TASKS.FRESH_WAIT_MS).read(ids)
     if not suspected.stuck:
         return suspected
-    since_ms = read_time(await engine.execute(0, "TIME"))
-    deadline = monotonic() + FRESH_MS / 1000
+    since_ms = await engine.now_ms()
+    deadline = monotonic() + TASKS.FRESH_WAIT_MS / 1000
     while True:
         is_last_try = monotonic() >= deadline
         confirmed = await WaitGraphReader(engine, since_ms).read(ids)
@@ -232,8 +231,8 @@ class WaitGraphReader:
         if limiter.startswith(f"{UNIQUE_KEY_LIMIT}:"):
             wording = "has the same unique key as"
             key = keys.earlier_call(self._root(shard), limiter.partition(":")[2])
-            if earlier := await self._engine.execute(shard, "GET", key):
-                holders = (earlier.decode(errors="replace"),)
+            if earlier := await self._engine.execute_text(shard, "GET", key):
+                holders = (earlier,)
         elif limit.concurrency == 1:
             wording = f"needs the only permit of the limit {name!r}, held by"
         else:
@@ -244,8 +243,7 @@ class WaitGraphReader:
         return Need(holders, limit.concurrency, wording)
 
     async def _members(self, shard: int, key: str, most: int) -> tuple[str, ...]:
-        members = await self._engine.execute(shard, "ZRANGE", key, 0, most - 1)
-        return tuple(member.decode(errors="replace") for member in members)
+        return tuple(await self._engine.execute_text(shard, "ZRANGE", key, 0, most - 1))
 
     async def _handler_needs(self, subject: str) -> list[Need]:
         """Returns what a running handler or listener is blocked on. See `CycleDetector`."""

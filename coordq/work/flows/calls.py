@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call
@@ -38,8 +38,6 @@ from coordq.work.tasks.calls.enqueue import (
 )
 from coordq.work.tasks.model import BY_LETTER, TaskState
 from coordq.work.tasks.shards.calls import RoomNeeded
-
-T = TypeVar("T")
 
 
 def needs_of_start(flow: CompiledFlow) -> str:
@@ -79,8 +77,8 @@ def _write_needs(tasks: Counter[str], sizes: Counter[str]) -> str:
 
 def _read_needed_room(reply: Any, shard: int) -> RoomNeeded | None:
     match reply:
-        case [b"no-room", queue, tasks, size]:
-            return RoomNeeded(shard, queue.decode(), tasks, size)
+        case ["no-room", queue, tasks, size]:
+            return RoomNeeded(shard, queue, tasks, size)
     return None
 
 
@@ -100,7 +98,7 @@ def stage_pages(
     return _stage_calls(FlowEncoder(flow), read, force=force, needs=needs)
 
 
-def _stage_calls(
+def _stage_calls[T](
     pages: FlowEncoder, read: Callable[[Any], T], *, force: bool, needs: str = ""
 ) -> Iterator[Call[T]]:
     for number, (graph, *lists) in enumerate(pages):
@@ -139,11 +137,11 @@ def start(flow: CompiledFlow, *, force: bool = False, needs: str = "") -> Call[R
 
 
 def _check_reply(reply: Any, flow: CompiledFlow) -> RoomNeeded | None:
-    if reply == b"ok":
+    if reply == "ok":
         return None
     if needed := _read_needed_room(reply, flow.shard):
         return needed
-    if reply == b"taken":
+    if reply == "taken":
         raise DuplicateTask(
             f"Flow {flow.name!r} has a task with the id of another task: create a new flow.",
             id=flow.id,
@@ -205,11 +203,11 @@ def add_tasks(
 
 
 def _check_staged(reply: Any, flow_id: str) -> None:
-    if reply == b"taken":
+    if reply == "taken":
         raise DuplicateTask(
             f"A task that was to be added to flow {flow_id} has the id of another task.", id=flow_id
         )
-    if reply != b"ok":
+    if reply != "ok":
         raise _staging_expired(flow_id)
 
 
@@ -251,11 +249,11 @@ def add_dependent_task(
 
     def read(reply: Any) -> EnqueueResult:
         match reply:
-            case [b"full", *_]:
+            case ["full", *_]:
                 raise queue_full_error(reply)
-            case [b"ok", status] if status == ENQUEUED.NO_ROOM.encode():
+            case ["ok", status] if status == ENQUEUED.NO_ROOM:
                 return EnqueueResult(task.id, created=False, no_room=True)
-            case [b"different", _]:
+            case ["different", _]:
                 raise id_conflict_error(task.id)
         _check_addition(reply, "")
         return EnqueueResult(task.id)
@@ -282,7 +280,7 @@ def dependent_task_call(
 
 
 def _check_addition(reply: Any, flow_id: str) -> None:
-    outcome, *facts = (word.decode() for word in reply)
+    outcome, *facts = reply
     match outcome:
         case "ok":
             return
@@ -344,15 +342,15 @@ def cancel(
 
     def read(reply: Any) -> PageResult:
         match reply[0]:
-            case b"more":
+            case "more":
                 return PageResult(more=True, offset=int(reply[1]))
-            case b"done":
+            case "done":
                 return PageResult(more=False, left=int(reply[1]))
-            case b"ended" if reply[1] == b"retrying":
+            case "ended" if reply[1] == "retrying":
                 problem = f"Flow {flow_id} is restarting its tasks. Cancel it again in a moment."
                 raise Conflict(problem, id=flow_id, state="retrying")
-            case b"ended":
-                state = reply[1].decode()
+            case "ended":
+                state = reply[1]
                 raise Refused(
                     f"Flow {flow_id} is {state} already.",
                     code="flow-ended",
@@ -382,20 +380,20 @@ def retry(
         if needed := _read_needed_room(reply, shard_of(flow_id)):
             return needed
         match reply[0]:
-            case b"more":
+            case "more":
                 return PageResult(more=True)
-            case b"done":
+            case "done":
                 return PageResult(more=False, left=int(reply[1]))
-            case b"state":
-                state = reply[1].decode()
+            case "state":
+                state = reply[1]
                 raise Conflict(
                     f"Flow {flow_id} is {state}: it can be retried if it fails or is cancelled.",
                     id=flow_id,
                     state=state,
                 )
-            case b"purged":
+            case "purged":
                 raise Conflict(
-                    f"Flow {flow_id} cannot be retried: its task {reply[1].decode()} was purged, "
+                    f"Flow {flow_id} cannot be retried: its task {reply[1]} was purged, "
                     "and its arguments were deleted to make room in Redis. Start the flow again.",
                     id=flow_id,
                 )
@@ -411,13 +409,13 @@ def delete(flow_id: str, *, limit: int = SMALL_PAGE) -> Call[PageResult]:
     """
 
     def read(reply: Any) -> PageResult:
-        if reply[0] == b"state":
-            state = reply[1].decode()
+        if reply[0] == "state":
+            state = reply[1]
             raise Conflict(
                 f"Flow {flow_id} is {state}: cancel it before you delete it.",
                 id=flow_id,
                 state=state,
             )
-        return PageResult(more=reply[0] == b"more")
+        return PageResult(more=reply[0] == "more")
 
     return Call("flows/delete", shard_of(flow_id), (flow_id, limit), read)

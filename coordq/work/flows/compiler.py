@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from pydantic_core import to_json
 
@@ -36,12 +36,11 @@ from coordq.work.flows.node import (
     inputs_of,
     is_placeholder,
 )
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.result_refs import Mark, Ref, attach_inputs
+from coordq.work.values.blob_reference import VALUE_MAX
 
 Edges = Mapping[Node, EdgeSpec]
 
-T = TypeVar("T")
 SHOWN_MAX: Final = 12
 """The maximum number of nodes that the error message about a cycle lists."""
 
@@ -304,7 +303,7 @@ class FlowCompiler:
         refuse(self.flow, spec.node.key, f"argument {name}: {why}", parameter=name)
 
 
-def ordered(
+def ordered[T](
     flow: str, parents: Mapping[T, Iterable[T]], key_of: Callable[[T], str]
 ) -> tuple[T, ...]:
     """Returns all nodes, each after its parents, and otherwise in the given order.

@@ -13,10 +13,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_whole
-from coordq.engine.codes import CONDITION
-
-DEPTH_MAX: Final = 32
-"""The maximum nesting depth of a condition tree."""
+from coordq.engine.codes import CONDITION, FLOWS
 
 
 class _InvalidTree(Exception):
@@ -53,7 +50,7 @@ def _value(tree: Any, result: Any, depth: int) -> Any:
         raise _InvalidTree
     if not isinstance(tree, list | tuple):
         return tree
-    if depth >= DEPTH_MAX or not tree:
+    if depth >= FLOWS.CONDITION_DEPTH_MAX or not tree:
         raise _InvalidTree
     word, *parts = tree
     if word in ("get", "has"):
@@ -82,7 +79,7 @@ def _get(value: Any, path: Sequence[Any]) -> tuple[bool, Any]:
     for segment in path:
         try:
             value = value[_key(value, segment)]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return False, None
     return True, value
 
@@ -117,7 +114,7 @@ def _equal(left: Any, right: Any) -> bool:
     if kind != _kind(right):
         return False
     if kind == "list":
-        return len(left) == len(right) and all(map(_equal, left, right))
+        return len(left) == len(right) and all(map(_equal, left, right, strict=True))
     if kind == "object":
         return left.keys() == right.keys() and all(_equal(left[key], right[key]) for key in left)
     return kind in ("null", "empty") or bool(_double(left) == _double(right))

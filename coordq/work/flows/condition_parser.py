@@ -186,7 +186,7 @@ class _ConditionParser:
             column = 1 if error.offset is None else error.offset
             offset = len(self.text) if column == 0 else column - 1
             _refuse(self.text, offset, self._hint(error.msg))
-        except (ValueError, MemoryError):
+        except ValueError, MemoryError:
             _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")
 
     def _hint(self, message: str) -> str:

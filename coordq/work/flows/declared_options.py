@@ -48,7 +48,7 @@ async def prepare_nodes(
     """
     catalog = AsyncCatalogCache(engine)
     for name in {node.template.spec.name for node in nodes}:
-        await catalog.warn_if_undeclared(name)
+        await catalog.check_default_url(name)
     tenant = "" if all(node.template.spec.tenant for node in nodes) else current_tenant()
     prepared = []
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # A cache: many nodes have one spec.

@@ -14,6 +14,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.durability import with_ids
 from coordq.errors import InvalidOption, NotReplicated, QueueFull, RedisUnreachable
 from coordq.work.flows.calls import dependent_task_call
+from coordq.work.handlers.repeats import describe_task, outgoing, repeated_task
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import (
@@ -67,6 +68,20 @@ async def enqueue_prepared(
     on_reply: OnReply | None = None,
 ) -> list[EnqueueResult]:
     """Enqueues requests built by `prepare`, so that they wait for the tasks in `parents`."""
+    call = outgoing([request for request, _delay in checked], describe_task)
+    if call is None:
+        return await _send(engine, checked, parents, on_reply)
+    new = call.new(checked)
+    results = await _send(engine, new, parents, call.renumbered(on_reply)) if new else []
+    return call.complete(results, repeated_task)
+
+
+async def _send(
+    engine: AsyncEngine,
+    checked: Sequence[tuple[TaskRequest, int]],
+    parents: list[str],
+    on_reply: OnReply | None,
+) -> list[EnqueueResult]:
     requests = [await blobs.store_args(engine, request) for request, _delay in checked]
     ids = [request.id for request in requests]
     shards = set(map(shard_of, ids))

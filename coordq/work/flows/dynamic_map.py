@@ -33,11 +33,11 @@ from typing import Any, NoReturn
 from coordq.base.ids import child_id
 from coordq.errors import InvalidArguments
 from coordq.work.flows.model import EDGES_INTO_MAX, CompiledNode, Edge, inherit_tenant
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.options.model import TaskTemplate
 from coordq.work.tasks.options.spec import read_spec
 from coordq.work.tasks.result_refs import attach_inputs
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import dump_args
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,8 @@ class Flow:
 
     Args:
         name: The name of the flow. Several flows may have the same name.
-        ttl: How long the flow and its tasks are kept after the flow ends.
+        ttl: How long the flow and its tasks are kept after the flow ends. A flow that has failed,
+            or has a dead letter, stays until it is retried or deleted, or its dead letters are.
         description: A human-readable description.
         labels: Free-form string metadata, by name.
         **options: Defaults for all tasks, as in coordq.TaskOptionsDict.

@@ -17,7 +17,7 @@ from coordq.work.flows.lookup import get_flow_view
 from coordq.work.tasks.blobs.api import store
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.values.payload import PAYLOAD_MAX
 
 
 async def store_result(engine: AsyncEngine, claim: Claim, outcome: TaskOutcome) -> TaskOutcome:

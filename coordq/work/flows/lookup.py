@@ -10,12 +10,12 @@ from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import chunks
+from coordq.engine.call import as_dict, chunks
 from coordq.work.flows.calls import delete
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
-from coordq.work.flows.status.critical_path import read_durations
+from coordq.work.flows.status.critical_path import mean_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
 from coordq.work.flows.status.view import EdgeView, FlowView, NodeView, returned_node
 from coordq.work.tasks.blobs import api as blobs
@@ -64,25 +64,24 @@ async def _with_tracebacks(engine: AsyncEngine, nodes: tuple[NodeView, ...]) -> 
     return [replace(node, error=errors[node.id]) if errors.get(node.id) else node for node in nodes]
 
 
+async def read_durations(engine: AsyncEngine, shard: int) -> dict[str, float]:
+    """Returns the mean durations of the tasks of earlier flows, in ms by task name."""
+    key = keys.task_durations(keys.root(engine.namespace, shard))
+    return mean_durations(as_dict(await engine.execute_text(shard, "HGETALL", key)))
+
+
 async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgress:
     """Reads the progress of a flow's active tasks, and estimates the time left."""
     shard = shard_of(view.id)
     root = keys.root(engine.namespace, shard)
-    flat: list[bytes] = await engine.execute(shard, "HGETALL", keys.task_durations(root))
-    pairs = zip(flat[::2], flat[1::2], strict=True)
+    durations_ms = await read_durations(engine, shard)
     reported: dict[str, Progress | None] = {}
     for ids in chunks([node.id for node in view.nodes if node.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
-        texts: list[bytes | None] = await engine.execute(shard, "MGET", *names)
-        reported |= {
-            task_id: parse_progress(text) for task_id, text in zip(ids, texts, strict=True)
-        }
-    return compute_progress(
-        view,
-        durations_ms=read_durations(dict(pairs)),
-        progress=reported,
-        now_ms=clock.redis_now_ms(),
-    )
+        texts = await engine.execute(shard, "MGET", *names)
+        reported.update(zip(ids, map(parse_progress, texts), strict=True))
+    now_ms = clock.redis_now_ms()
+    return compute_progress(view, durations_ms=durations_ms, progress=reported, now_ms=now_ms)
 
 
 async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:

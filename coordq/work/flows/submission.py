@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from coordq.base import inline
 from coordq.base.clock import monotonic
@@ -26,8 +25,6 @@ from coordq.work.flows.model import CompiledFlow
 from coordq.work.tasks.calls.enqueue import describe_backlog
 from coordq.work.tasks.shards.api import CHECK_S, find_room
 from coordq.work.tasks.shards.calls import Backlog, RoomNeeded, full_error
-
-T = TypeVar("T")
 
 
 async def submit_flow(
@@ -78,7 +75,7 @@ async def retry_flow(engine: AsyncEngine, flow_id: str) -> None:
         more = (await _run_when_room(engine, next_page(), deadline=0)).more
 
 
-async def _run_when_room(engine: AsyncEngine, call: Call[T | RoomNeeded], deadline: float) -> T:
+async def _run_when_room[T](engine: AsyncEngine, call: Call[T | RoomNeeded], deadline: float) -> T:
     """Repeats a call until its queues have room. Raises QueueFull at the deadline."""
     while isinstance(result := await engine.run(call), RoomNeeded):
         if full := await find_room(engine, result):

@@ -22,7 +22,6 @@ from coordq.work.flows.node import (
     placeholders_in,
 )
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName
 from coordq.work.tasks.options.builtin_names import EMPTY, PLAN, RESERVED, VERDICT
@@ -41,9 +40,10 @@ from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.options.table import NOT_IN_FLOWS
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.result_refs import Mark
-from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
-from coordq.work.tasks.values.payload import FLAT, dump_args
-from coordq.work.tasks.values.secret_arguments import reveal
+from coordq.work.values.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import FLAT, dump_args
+from coordq.work.values.secret_arguments import reveal
 
 _IGNORED: Final = ("on_duplicate", "on_full", "on_full_timeout", "force")
 """The options in a task's declaration that are ignored when the task is a flow node."""

@@ -13,10 +13,11 @@ hints are checked when a worker starts, since they may name something that is de
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, overload
+from types import FrameType, ModuleType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Unpack, overload
 
 from coordq.base.durations import Duration
 from coordq.base.module_paths import module_path
@@ -41,9 +42,6 @@ if TYPE_CHECKING:
     from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
     from coordq.work.tasks.options.typed import DeclaredOptionsDict, TaskDefaultsDict
 
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
 
 # These options apply to a single enqueue, so a decorator cannot declare them.
 _ENQUEUE_ONLY_OPTIONS: Final = [name for name, row in OPTIONS.items() if not row.declarable]
@@ -137,19 +135,19 @@ class Agent:
                 raise invalid_agent(f"agent {name!r}: {dependency!r} is not a Depends(...).")
 
     @overload
-    def task(
+    def task[**P, R](
         self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
     ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], Coroutine[Any, Any, R]]: ...
     @overload
-    def task(
+    def task[**P, R](
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> DeclaredTask[P, R, P, Coroutine[Any, Any, R]]: ...
     @overload
-    def task(
+    def task[**P, R](
         self, fn: Callable[Concatenate[Context[Any], P], R], /
     ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], R]: ...
     @overload
-    def task(self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
+    def task[**P, R](self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
     @overload
     def task(
         self,
@@ -254,29 +252,24 @@ class Agent:
                 names=_local_names(fn, inspect.currentframe(), bare=bare),
                 **settings,
             )
-            return self._add_task(TaskFunction(handler, handler.declared_options), schedule)
+            task: TaskFunction[Any, Any] = TaskFunction(handler, handler.declared_options)
+            if schedule is not None:
+                from coordq.work.schedules.declared import declare
+
+                self.schedules |= self._check_options(task.name, lambda: declare(task, schedule))
+            self.handlers[task.name] = task.handler
+            return task
 
         bare = fn is not None
-        self._refuse_single_task_options(options)
-        return define(fn) if bare else define
-
-    def _refuse_single_task_options(self, options: Mapping[str, Any]) -> None:
         for option in _ENQUEUE_ONLY_OPTIONS:
             if option in options:
                 raise invalid_agent(
                     f"agent {self.name!r}: {option}= belongs to a single task:"
                     f" pass it when you enqueue, with .options({option}=...)."
                 )
+        return define(fn) if bare else define
 
-    def _add_task(self, task: TaskFunction[Any, Any], schedule: object) -> TaskFunction[Any, Any]:
-        if schedule is not None:
-            from coordq.work.schedules.declared import declare
-
-            self.schedules |= self._check_options(task.name, lambda: declare(task, schedule))
-        self.handlers[task.name] = task.handler
-        return task
-
-    def _check_options(self, task: str, make: Callable[[], R]) -> R:
+    def _check_options[R](self, task: str, make: Callable[[], R]) -> R:
         try:
             return make()
         except InvalidInput as error:
@@ -284,7 +277,9 @@ class Agent:
                 f"agent {self.name!r}, task {task!r}: {error}", task=task
             ) from error
 
-    def judge(self, task: str, /, *, timeout: Duration = 0) -> Callable[[F], F]:
+    def judge[F: Callable[..., Any]](
+        self, task: str, /, *, timeout: Duration = 0
+    ) -> Callable[[F], F]:
         """Judges another agent's answer to a task with `Quorum(agree="judge")`.
 
             @agent.judge("review")
@@ -326,7 +321,7 @@ class Agent:
 
         return define
 
-    def on(
+    def on[F: Callable[..., Any]](
         self,
         pattern: str | Sequence[str] | None = None,
         /,
@@ -353,8 +348,8 @@ class Agent:
                 With None, the listener receives messages sent to this agent or to all agents.
             kind: The kind of mailbox messages to handle. An empty string matches every kind that
                 has no listener of its own.
-            group: Listeners with the same group share its messages. By default all workers with
-                this function form one group, so each message is handled once.
+            group: The consumer group. Each message goes to one of its workers, and there to the
+                first listener whose pattern matches. By default each function has its own group.
             fanout: Whether each worker process gets all messages.
             ordered: Handle one message of each topic at a time, in order, across all workers.
             concurrency: The maximum number of messages handled at once in one worker process. With
@@ -429,6 +424,22 @@ class Agent:
 def handlers_and_listeners(agent: Agent) -> tuple[Handler, ...]:
     """Returns the handlers of all tasks and messages of an agent."""
     return (*agent.handlers.values(), *agent.listeners.values())
+
+
+def imported_agents() -> list[Agent]:
+    """Returns the agents found in the globals of imported modules, directly or through a task."""
+    agents = []
+    # Use `type()` and `object.__getattribute__` below. `isinstance()` and `vars()` would evaluate
+    # lazy objects and lazy modules, such as Django's.
+    for module in sys.modules.copy().values():
+        if not issubclass(type(module), ModuleType):
+            continue
+        for value in list(object.__getattribute__(module, "__dict__").values()):
+            if issubclass(type(value), Agent):
+                agents.append(value)
+            elif type(value) is TaskFunction:
+                agents.append(value.handler.agent)
+    return list(dict.fromkeys(agents))
 
 
 def _check_name(kind: str, text: object) -> str:

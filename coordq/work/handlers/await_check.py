@@ -11,7 +11,7 @@ from types import CoroutineType
 from typing import Any, Final
 
 from coordq.errors import InvalidInput
-from coordq.work.handlers.replay.identity import running_task
+from coordq.work.replay.identity import running_task
 
 WAITS: Final = frozenset(
     {"sleep", "sleep_until", "wait_approval", "wait_first", "wait_for", "wait_signal"}

@@ -100,10 +100,8 @@ def result_entry_hint(hint: Any) -> Any:
         return result_entry_hint(parts[0]) if len(parts) == 1 else Any
     if typing.get_origin(hint) not in _LISTS:
         return Any if hint is list else hint
-    return _without_errors(typing.get_args(hint)[0])
-
-
-def _without_errors(hint: Any) -> Any:
+    # An entry may be an exception, which fails its task and is no result.
+    hint = typing.get_args(hint)[0]
     if typing.get_origin(hint) not in _UNIONS:
         return hint
     parts = [part for part in typing.get_args(hint) if not _is_error(part)]

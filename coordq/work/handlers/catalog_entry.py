@@ -19,11 +19,11 @@ from coordq.work.handlers.decorated import named_layer
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.catalog.calls import CatalogEntry
-from coordq.work.tasks.catalog.validation import portable_schema
 from coordq.work.tasks.options.key_templates import fields_of, templates_in
 from coordq.work.tasks.options.model import options_to_json
-from coordq.work.tasks.values.type_adapter import make_adapter
-from coordq.work.tasks.values.type_codec import first_line, simple_schema
+from coordq.work.values.portable_schema import portable_schema
+from coordq.work.values.type_adapter import make_adapter
+from coordq.work.values.type_codec import first_line, simple_schema
 
 _JSON_TYPES: Final = {
     "str": "string",
@@ -111,19 +111,15 @@ def _arguments_schema(signature: Signature) -> dict[str, Any]:
     else:
         schema = _pydantic_json_schema(signature.schema, "validation")
     schema.pop("title", None)
-    _remove_secret_defaults(schema, signature.secret_names)
+    # Remove the defaults of secret model fields, because every caller can see the schema.
+    for model in schema.get("$defs", {}).values():
+        for name, field in model.get("properties", {}).items():
+            if _is_secret_default(name, field.get("default"), signature.secret_names):
+                del field["default"]
     for name, default in _plain_defaults(signature).items():
         if name in schema["properties"]:
             schema["properties"][name]["default"] = default
     return schema
-
-
-def _remove_secret_defaults(schema: dict[str, Any], secret_names: frozenset[str]) -> None:
-    """Removes the defaults of secret model fields, because every caller can see the schema."""
-    for model in schema.get("$defs", {}).values():
-        for name, field in model.get("properties", {}).items():
-            if _is_secret_default(name, field.get("default"), secret_names):
-                del field["default"]
 
 
 def _is_secret_default(name: str, default: Any, secret_names: frozenset[str]) -> bool:

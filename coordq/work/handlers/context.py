@@ -16,92 +16,73 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from types import CoroutineType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Final,
-    Generic,
-    NoReturn,
-    Protocol,
-    TypeVar,
-    Unpack,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack, overload
 from uuid import UUID
 from weakref import WeakSet
 
-from coordq.base import clock, inline, tracing
+from coordq.base import clock, inline
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.durations import Duration
-from coordq.base.handler_state import current_claims
-from coordq.base.ids import Id, as_id, id_to_uuid, is_id
+from coordq.base.ids import Id, id_to_uuid
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.process_local import ProcessLock
-from coordq.base.wording import closest, warn_once
-from coordq.errors import (
-    CoordqError,
-    InvalidArguments,
-    InvalidInput,
-    InvalidOption,
-    PayloadTooLarge,
-    Refused,
-    invalid_time,
-)
+from coordq.base.wording import warn_once
+from coordq.errors import CoordqError, InvalidInput, InvalidOption, Refused, invalid_time
+from coordq.work.handlers import context_arguments
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
-from coordq.work.handlers.context_protocols import ContextBackendProtocol, SpawnRequest
 from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
-from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
-from coordq.work.handlers.replay.errors.final_errors import mark_final, mark_replayed
-from coordq.work.handlers.replay.identity import (
+from coordq.work.handlers.message_origin import origin_of, reject_reserved, sending_method
+from coordq.work.handlers.sending import is_in_transaction
+from coordq.work.replay.checkpoints import Checkpoints, dump_checkpoint
+from coordq.work.replay.context_protocols import (
+    ClientProvider,
+    ContextBackendProtocol,
+    ReporterProtocol,
+    SpawnRequest,
+    no_client,
+)
+from coordq.work.replay.errors.final_errors import mark_final, mark_replayed
+from coordq.work.replay.identity import (
     ambiguous_key,
     blocks_other_steps,
     caller_awaits,
     running_task,
 )
-from coordq.work.handlers.replay.steps.step_caller import StepCaller
-from coordq.work.handlers.replay.steps.step_options import StepOptions
-from coordq.work.handlers.sending import is_in_transaction
-from coordq.work.handlers.spawn import value_digest
+from coordq.work.replay.spawn_calls import value_digest
+from coordq.work.replay.steps.step_caller import StepCaller
+from coordq.work.replay.steps.step_options import StepOptions
 from coordq.work.tasks import end_notices
 from coordq.work.tasks.calls.claim import Claim, ClaimLike
+from coordq.work.tasks.claim_secrets import current_secrets
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.options.spec import MAX_ATTEMPTS, MessageChain
-from coordq.work.tasks.options.table import INSTEAD_OF, NAMES
 from coordq.work.tasks.options.values import to_unix_ms
 from coordq.work.tasks.progress import Progress, make_progress
-from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
-from coordq.work.tasks.values.secret_arguments import current_secrets
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
     from coordq.fleet.bus.publishing import PublishResult
     from coordq.work.handlers.drain import Drain
     from coordq.work.handlers.handler import Handler
-    from coordq.work.handlers.replay.files.block import WorkspaceBlock
-    from coordq.work.handlers.replay.run import DurableRun
-    from coordq.work.handlers.replay.sections import Section
-    from coordq.work.handlers.replay.steps.steps import StepCall
-    from coordq.work.handlers.replay.waits.waits import Approval, Winner
     from coordq.work.handlers.task_function import TaskFunction
+    from coordq.work.replay.files.block import WorkspaceBlock
+    from coordq.work.replay.run import DurableRun
+    from coordq.work.replay.sections import Section
+    from coordq.work.replay.steps.steps import StepCall
+    from coordq.work.replay.waits.waits import Approval, Winner
     from coordq.work.tasks.options.typed import HasTaskId, TaskOptionsDict
 
-    ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
-else:  # A TypeVar default needs Python 3.13, and only type checkers use it.
-    ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
 _SPENDING: Final = ProcessLock()
@@ -120,15 +101,8 @@ _WAIT_KINDS: Final = {
     "sleep": "time",
     "sleep_until": "time",
 }
-_RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via", "repliers")
-"""Message options that coordq derives from the current run. A handler cannot set them."""
 ASK_S: Final = 30.0
 _log: Final = logging.getLogger("coordq.worker")
-
-
-def sending_method(topic: object) -> str:
-    """Returns the name of the method that sends to a topic, for error messages."""
-    return "send" if str(topic).startswith("@") else "publish"
 
 
 def waiting_method(wait: Suspended) -> str:
@@ -138,34 +112,7 @@ def waiting_method(wait: Suspended) -> str:
     return "sleep" if wait.ends_at is None else "sleep_until"
 
 
-class ReporterProtocol(Protocol):
-    """Receives progress and log lines from handlers. Must be thread-safe and must not block."""
-
-    def progress(self, claim: ClaimLike, progress: Progress, /) -> None: ...
-
-    def log(self, claim: ClaimLike, line: str, /) -> None: ...
-
-
-class NullReporter:
-    """A reporter that does nothing: for handlers that are called outside a worker."""
-
-    def progress(self, claim: ClaimLike, progress: Progress, /) -> None:
-        """Ignores the progress."""
-
-    def log(self, claim: ClaimLike, line: str, /) -> None:
-        """Ignores the line."""
-
-
-def no_client(_asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider
-    """Raises CoordqError. This is the `ClientProvider` of a context that has no client."""
-    raise CoordqError("ctx.client is not available here: this run was started without a client.")
-
-
-ClientProvider = Callable[[bool], Any]
-"""A function that returns an async client when called with True, and a sync client otherwise."""
-
-
-class Context(Generic[ClientT]):
+class Context[ClientT = AsyncClient]:
     """One run of one task, as its handler sees it.
 
     An async handler declares `ctx: Context`, and awaits the methods that use Redis. A sync handler
@@ -401,9 +348,7 @@ class Context(Generic[ClientT]):
     def raise_if_cancelled(self) -> None:
         """Raises asyncio.CancelledError if this run has to stop."""
         if self.cancelled:
-            from asyncio import CancelledError
-
-            raise CancelledError
+            raise asyncio.CancelledError
 
     def remaining(self) -> float | None:
         """Returns the seconds until the deadline, 0.0 if it has passed, or None without one."""
@@ -562,13 +507,13 @@ class Context(Generic[ClientT]):
             key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
         is_awaited = self._is_awaited()
         run = self._durable_run("step", is_clean_up=options.cleanup)
-        self._warn_in_transaction("step")
+        self._refuse_inside_transaction("step")
         steps = run.steps
         call = steps.identify(key, partial(fn, *args, **kwargs), options)
         run.cancellation.note_step(call)
         if is_awaited:
             return self._must_be_awaited("step", steps.run(call))
-        return steps.run_blocking(call)
+        return steps.run_blocking(call, self._refuse_uncommitted_step)
 
     def workspace(self, *, exclude: Sequence[str] = ()) -> WorkspaceBlock:
         """Gives the task a private folder that survives crashes, retries and waits.
@@ -593,7 +538,7 @@ class Context(Generic[ClientT]):
                 encoded. The task fails even if the handler catches the error.
             CoordqError: The folder cannot be created, read or written (`workspace-unusable`).
         """
-        from coordq.work.handlers.replay.files.block import WorkspaceBlock
+        from coordq.work.replay.files.block import WorkspaceBlock
 
         return WorkspaceBlock(self, exclude)
 
@@ -661,7 +606,7 @@ class Context(Generic[ClientT]):
         body = dump_checkpoint(self._claim.spec.name, state)
         self._refuse_inside_step("checkpoint")
         self._refuse_inside_workspace("checkpoint")
-        self._warn_in_transaction("checkpoint")
+        self._refuse_inside_transaction("checkpoint")
         return self._run_on_backend("checkpoint", lambda run: run.save_checkpoint(body))
 
     @overload
@@ -728,9 +673,9 @@ class Context(Generic[ClientT]):
             Refused: The flow was cancelled (`flow-ended`).
         """
         check_key(key)
-        _check_spawn(task, args, options)
+        context_arguments.check_spawn(task, args, options)
         parents = (after,) if isinstance(after, str) else after
-        after_ids = tuple(_id_of(parent) for parent in parents)
+        after_ids = tuple(context_arguments.id_of(parent) for parent in parents)
         if after_ids and options.get("at") is not None:
             raise InvalidOption(
                 "at= cannot be combined with after=: the child starts when those tasks have ended. "
@@ -855,8 +800,8 @@ class Context(Generic[ClientT]):
             WaitExpired: The timeout has passed. The task is not retried for it.
             TaskNotFound: There is no such task, or it has expired.
         """
-        single = _is_single(tasks)
-        ids = [_id_of(task) for task in _as_list(tasks)]
+        single = context_arguments.is_single(tasks)
+        ids = [context_arguments.id_of(task) for task in context_arguments.as_list(tasks)]
         if len(ids) > WAITED_MAX:
             raise InvalidInput(f"ctx.wait_for takes up to {WAITED_MAX:,} tasks: split the list.")
         wait = self._wait("wait_for", key, timeout=timeout, about=value_digest(sorted(ids)))
@@ -904,7 +849,7 @@ class Context(Generic[ClientT]):
         if key == "":
             text = 'ctx.wait_approval needs a key, as in ctx.wait_approval("publish").'
             raise self._fail(InvalidInput(text, code="ambiguous-key"))
-        text, about = _dump_proposal(key, proposal)
+        text, about = context_arguments.dump_proposal(key, proposal)
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text
         return self._wait_until(wait)
@@ -926,7 +871,7 @@ class Context(Generic[ClientT]):
 
         Signals that were sent to the task's unique key come first, in their order.
 
-        Among signals sent with a `ttl`, the task receives the oldest that it has not received yet.
+        Among signals that came before the wait, the task gets the oldest that it has not received.
         If a task spawns a child with the same task name, the child continues from the same position
         in those signals.
 
@@ -988,7 +933,7 @@ class Context(Generic[ClientT]):
             InvalidInput: There is nothing to wait for, or there are more than 100 alternatives.
             PayloadTooLarge: The proposals exceed 256 KiB in total.
         """
-        alternatives = _alternatives(signals, approvals, tasks)
+        alternatives = context_arguments.alternatives_of(signals, approvals, tasks)
         if not all(alternative.key for alternative in alternatives):
             text = "Each approval of ctx.wait_first needs a key."
             raise self._fail(InvalidInput(text, code="ambiguous-key"))
@@ -1073,9 +1018,10 @@ class Context(Generic[ClientT]):
             PayloadTooLarge: The arguments are too large.
         """
         from coordq.base.json_fields import read_json
-        from coordq.work.tasks.blobs.model import VALUE_MAX
         from coordq.work.tasks.options.key_templates import check_same_limits, has_templates
-        from coordq.work.tasks.values.payload import dump_args
+        from coordq.work.values.blob_reference import VALUE_MAX
+        from coordq.work.values.payload import dump_args
+        from coordq.work.values.value_details import changed_headers
 
         self._refuse_inside_step("continue_as_new")
         self._refuse_inside_workspace("continue_as_new")
@@ -1092,6 +1038,7 @@ class Context(Generic[ClientT]):
             if has_templates(limits := self._handler.declared_options.get("limits")):
                 old_args = read_json(self._claim.args)
                 check_same_limits(self._claim.spec, limits, old_args, read_json(arguments))
+        run.next_headers = changed_headers(self._claim.spec.headers, args)
         run.requested_arguments = arguments
         raise mark_replayed(ContinuedAsNew(arguments))
 
@@ -1163,9 +1110,12 @@ class Context(Generic[ClientT]):
         message being handled. The trace and the correlation ID are inherited. If there is no
         correlation ID, the ID of the current flow, message or task is used.
 
-        Messages are deduplicated when the handler runs again. For each topic, they are compared in
-        order with those of earlier runs, by body, kind and schema. If one run publishes A, B, C and
-        the next publishes A, X, C, only A is dropped: after a difference, all messages are new.
+        A message that a step, spawn or wait has followed is not published again in a replay, even
+        if its body has the current time. If the body has changed otherwise, the task may be held.
+
+        A retry deduplicates the other messages. For each topic, they are compared in order with
+        those of earlier runs, by body, kind and schema. If one run publishes A, B, C and the next
+        publishes A, X, C, only A is dropped: after a difference, all messages are new.
 
         Deduplication has no time limit for a task, and lasts a week for a listener. However, if a
         dead letter is requeued after five minutes, its listener publishes again, with the same IDs.
@@ -1187,14 +1137,12 @@ class Context(Generic[ClientT]):
         envelope = self._envelope(topic, options)
         check_key(key)
         if not self._tasks:
-            # Convert the body to plain JSON, because the message ID is derived from a hash of the
-            # body.
-            body = plain_body(body)
-            content = body, options.get("kind"), options.get("schema")
+            # The message ID is derived from a hash of the body as plain JSON.
+            content = plain_body(body), options.get("kind"), options.get("schema")
             message_id = self._message_id(topic, key, content)
             claim = self._claim
             owner = claim.id if isinstance(claim, Claim) else claim.note_published(message_id)
-            envelope |= {"id": message_id, "once": NonceOwner(owner)}
+            envelope |= {"id": message_id, "once": NonceOwner(owner, has_key=bool(key))}
             # Set the publication time explicitly, because it cannot be read from this message's ID.
             # The ID has the older timestamp of the task or message that is being handled.
             envelope["published_ms"] = clock.redis_now_ms()
@@ -1240,18 +1188,9 @@ class Context(Generic[ClientT]):
         return self._must_be_awaited("ask", call)
 
     def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
-        """Returns the caller's message options, plus the envelope fields derived from the run.
-
-        Raises InvalidOption if the caller has set a reserved option.
-        """
+        """Returns the caller's message options, plus the envelope fields derived from the run."""
         max_hops = pop_max_hops(options)
-        for option in _RESERVED:
-            if option in options:
-                raise InvalidOption(
-                    f"A handler cannot set {option}=: coordq derives it from the current message "
-                    "or task. To set it yourself, use `ctx.client.bus`.",
-                    option=option,
-                )
+        reject_reserved(options)
         self._checkpoints()
         self._raise_if_suspended()
         envelope = {"sender": self.agent}
@@ -1259,28 +1198,10 @@ class Context(Generic[ClientT]):
             # A message sent by a batch restarts the hop count, even if the batch has only one task.
             options["hops"] = 0
         else:
-            envelope |= self._origin()
+            envelope |= origin_of(self._claim)
             if chain := MessageChain.of([self._claim]):
                 envelope |= next_hop(chain, to, max_hops)
         return {option: value for option, value in envelope.items() if value} | options
-
-    def _origin(self) -> dict[str, str]:
-        """Returns the causation, correlation, tenant and trace fields of an outgoing message."""
-        claim = self._claim
-        message = claim.message
-        correlation = claim.spec.flow if message is None else message.correlation_id
-        # A message normally continues the trace of the current span. But in a batch, the current
-        # span may belong to another task. In that case, use the trace context stored with this
-        # task.
-        in_own_span = tracing.tracer is not None and list(current_claims.get()) == [claim]
-        trace, trace_headers = tracing.as_envelope({} if in_own_span else tracing.context_of(claim))
-        return {
-            "causation_id": claim.id,
-            "correlation_id": correlation or claim.id,
-            "tenant": self.tenant or "",
-            "trace": trace,
-            "trace_headers": trace_headers,
-        }
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """Returns a message id that is the same in each run, but differs between listeners."""
@@ -1340,14 +1261,16 @@ class Context(Generic[ClientT]):
             )
             raise self._fail(mark_final(error))
 
-    def _warn_in_transaction(self, method: str) -> None:
-        if not self._asynchronous and self._backend is not None and is_in_transaction():
-            warn_once(
-                _log,
-                f"task {self.name} calls ctx.{method} inside a database transaction. If that is "
-                "rolled back, as by an error or a wait, the next run skips the work although its "
-                "rows are gone. Commit first, or put the transaction inside the step",
-            )
+    def _refuse_inside_transaction(self, method: str) -> None:
+        if self._backend is not None and is_in_transaction():
+            problem = f"ctx.{method} cannot be called inside a database transaction."
+            cure = "Commit first, or put the transaction inside the step."
+            raise self._fail(_open_transaction(problem, cure))
+
+    def _refuse_uncommitted_step(self) -> None:
+        if self._backend is not None and is_in_transaction():
+            problem = "A step has left a database transaction open."
+            raise _open_transaction(problem, "Call transaction.commit() at the end of the step.")
 
     def _load_checkpoints(self) -> Checkpoints:
         if self._saved is None:
@@ -1458,7 +1381,7 @@ class Context(Generic[ClientT]):
 
     def _create_run(self) -> DurableRun:
         if self._run is None:
-            from coordq.work.handlers.replay.run import DurableRun
+            from coordq.work.replay.run import DurableRun
 
             assert self._backend is not None
             assert isinstance(self._claim, Claim)  # A listener has no backend.
@@ -1521,87 +1444,11 @@ else:  # the client imports this module, so this module cannot import the client
     SyncContext = Context
 
 
-def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:
-    usage = 'write ctx.spawn(task, {"parameter": value})'
-    if not isinstance(task, str) and not hasattr(task, "flow_item"):
-        raise InvalidInput(
-            f"ctx.spawn: {task!r:.80} is neither the name of a task nor a function made with "
-            f"@agent.task: {usage}."
-        )
-    if args is not None and not isinstance(args, Mapping):
-        raise InvalidArguments(f"ctx.spawn: args={args!r:.80} is not a mapping: {usage}.")
-    for name in options:
-        if name not in NAMES:
-            similar = closest(name, (*NAMES, "key", "after", "detached"), cutoff=0.75)
-            advice = f"use {similar!r}" if similar else f"for arguments {usage}"
-            advice = INSTEAD_OF.get(name, advice)
-            raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
-    if options.get("id") is not None:
-        raise InvalidOption(
-            "ctx.spawn cannot take id=, since the id of a child follows from its parent and its "
-            "key. Use the id that ctx.spawn returns.",
-            option="id",
-        )
-
-
-def _dump_proposal(key: str, proposal: object) -> tuple[str, str]:
-    """Returns a proposal as JSON, and a digest that is the same in every run."""
-    from coordq.work.tasks.values.type_codec import dump_json
-
-    text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False).decode()
-    # Hash the JSON as well as the Python value, because only the JSON shows the output of custom
-    # serializers. A set is serialized in arbitrary order, so split the JSON at its punctuation and
-    # sort the pieces. For example, [2,1] and [1,2] then have the same hash.
-    json_words = re.findall(r"[^][{},:]+", text)
-    return text, digest(value_digest(proposal), sorted(json_words))
-
-
-def _alternatives(signals: object, approvals: object, tasks: object) -> list[Suspended]:
-    """Returns one wait for each distinct signal, approval and task passed to `ctx.wait_first`."""
-    waits = [
-        Suspended("signal", name, name=check_name("signal", name), subject=f"signal {name}")
-        for name in _as_list(signals)
-    ]
-    proposal_bytes = 0
-    for key in _as_list(approvals):
-        check_key(key)
-        proposal = approvals[key] if isinstance(approvals, Mapping) else None
-        text, about = _dump_proposal(key, proposal)
-        proposal_bytes += len(text.encode())
-        approval = Suspended("approval", key, subject=f"approval {about} {key}")
-        approval.proposal = text
-        waits.append(approval)
-    if proposal_bytes > PROPOSAL_MAX:
-        raise PayloadTooLarge(
-            f"The proposals of ctx.wait_first have {proposal_bytes:,} bytes, but the limit is "
-            f"{PROPOSAL_MAX:,}. Store the data elsewhere and propose a reference to it."
-        )
-    task_ids = [_id_of(task) for task in _as_list(tasks)]
-    waits += [Suspended("tasks", task_id, subject=f"task {task_id}") for task_id in task_ids]
-    by_subject = {wait.subject: wait for wait in waits}
-    if len(by_subject) > CONDITIONS_MAX:
-        raise InvalidInput(
-            f"ctx.wait_first takes up to {CONDITIONS_MAX} signals, approvals and tasks, not "
-            f"{len(by_subject):,}. Wait for fewer at a time."
-        )
-    return list(by_subject.values())
-
-
-def _is_single(value: object) -> bool:
-    is_one = isinstance(value, str | Coroutine | asyncio.Future) or hasattr(value, "id")
-    return is_one or not isinstance(value, Iterable)
-
-
-def _as_list(value: Any) -> list[Any]:
-    return [value] if _is_single(value) else list(value)
-
-
-def _id_of(task: Any) -> str:
-    if isinstance(task, Coroutine):
-        raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
-    if asyncio.isfuture(task):
-        raise InvalidInput("A future is not a task: write `await asyncio.gather(...)` for the ids.")
-    task_id = as_id(task) if isinstance(task, Id) else getattr(task, "id", None)
-    if not isinstance(task_id, str) or not is_id(task_id):
-        raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")
-    return task_id
+def _open_transaction(problem: str, cure: str) -> Refused:
+    error = Refused(
+        f"{problem} After a rollback, the next run would skip the work although its rows are gone. "
+        f"{cure} If autocommit is off on a database other than Postgres or SQLite, also call "
+        "transaction.set_autocommit(True) after the commit.",
+        code="open-transaction",
+    )
+    return mark_final(error)

@@ -12,11 +12,12 @@ from contextvars import ContextVar
 from copy import copy
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, cast
+from urllib.parse import parse_qsl
 
 import coordq
 from coordq.base import features, handler_state, inline, settings
 from coordq.base.process_local import ProcessLock
-from coordq.engine.redis_url import parse
+from coordq.engine.redis_url import mask_password, parse, split_url
 from coordq.errors import InvalidInput, RedisUnreachable
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
     from coordq.engine.async_concurrency import AsyncSingleFlight
-    from coordq.work.handlers.context import ClientProvider
+    from coordq.work.replay.context_protocols import ClientProvider
 
 worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
     "coordq_worker_clients", default=None
@@ -209,12 +210,28 @@ def forget_clients() -> None:
 def export_worker_address() -> None:
     """Points the environment at the worker's Redis, for the processes that handlers start.
 
+    They get its password only if the user has put it into the worker's environment.
+
     Call it after importing the application, which may have changed the environment.
     """
+    given = _passwords(settings.take_given_url())
     if worker_options:
         address = parse(worker_options["url"], namespace=worker_options["namespace"])
         for name, value in address.as_settings().items():
             settings.export(name, value)
+    for name in ("URL", "REPLACED_URL"):
+        url = settings.get(name) or ""
+        if _passwords(url) - given:
+            settings.export(name, mask_password(url))
+
+
+def _passwords(url: str) -> set[str]:
+    try:
+        parts = split_url(url)
+    except ValueError:  # The worker's options have replaced this value.
+        return set()
+    in_query = [value for name, value in parse_qsl(parts.query) if name.endswith("password")]
+    return set(filter(None, [parts.password, *in_query]))
 
 
 def connect_defaults() -> dict[str, Any]:

@@ -22,10 +22,16 @@ class Drain(asyncio.Event):
         super().__init__()
         self.hand_over_at = math.inf
         """When runs stop starting steps, by `clock.monotonic`, which local processes share."""
+        self.ends_at = math.inf
+        """When the runs that are left are interrupted."""
+        self.timeout_s = 0.0
         self.has_deadline = asyncio.Event()
         """Set when `hand_over_at` is. A worker that is only scaled in lets all its runs finish."""
 
     def set_deadline(self, timeout_s: float) -> None:
         """Starts the drain timeout. A second call changes nothing."""
-        self.hand_over_at = min(self.hand_over_at, clock.monotonic() + HAND_OVER_AFTER * timeout_s)
-        self.has_deadline.set()
+        if not self.has_deadline.is_set():
+            self.timeout_s = timeout_s
+            self.ends_at = clock.monotonic() + timeout_s
+            self.hand_over_at = clock.monotonic() + HAND_OVER_AFTER * timeout_s
+            self.has_deadline.set()

@@ -2,20 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    ClassVar,
-    Concatenate,
-    Final,
-    Literal,
-    ParamSpec,
-    Protocol,
-    TypeVar,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, Literal, Protocol, overload
 
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.context import Context
@@ -28,15 +18,12 @@ from coordq.work.tasks.calls.claim import ClaimLike, choose_agent
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.table import TaskOptions
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.values import secret_arguments
+from coordq.work.values import secret_arguments, value_details
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.task_function import DeclaredTask
 
-P = ParamSpec("P")
-R = TypeVar("R")
-A = TypeVar("A")
 
 _DEFAULT_BACKOFF: Final = Backoff()
 
@@ -49,19 +36,19 @@ class TaskDecorator(Protocol):
     """
 
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
     ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> DeclaredTask[P, R, P, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, fn: Callable[Concatenate[Context[Any], P], R], /
     ) -> DeclaredTask[P, R, Concatenate[Context[Any], P], R]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
+    def __call__[**P, R](self, fn: Callable[P, R], /) -> DeclaredTask[P, R, P, R]: ...
 
 
 class BatchDecorator(Protocol):
@@ -71,33 +58,35 @@ class BatchDecorator(Protocol):
     """
 
     @overload
-    def __call__(
+    def __call__[A](
         self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, None]], /
     ) -> TaskFunction[[A], None]: ...
     @overload
-    def __call__(
+    def __call__[A](
         self, fn: Callable[[list[A]], Coroutine[Any, Any, None]], /
     ) -> TaskFunction[[A], None]: ...
     @overload
-    def __call__(
+    def __call__[A, R](
         self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, list[R] | None]], /
     ) -> TaskFunction[[A], R]: ...
     @overload
-    def __call__(
+    def __call__[A, R](
         self, fn: Callable[[list[A]], Coroutine[Any, Any, list[R] | None]], /
     ) -> TaskFunction[[A], R]: ...
     @overload
-    def __call__(
+    def __call__[A](
         self, fn: Callable[[Context[Any], list[A]], None], /
     ) -> TaskFunction[[A], None]: ...
     @overload
-    def __call__(self, fn: Callable[[list[A]], None], /) -> TaskFunction[[A], None]: ...
+    def __call__[A](self, fn: Callable[[list[A]], None], /) -> TaskFunction[[A], None]: ...
     @overload
-    def __call__(
+    def __call__[A, R](
         self, fn: Callable[[Context[Any], list[A]], list[R] | None], /
     ) -> TaskFunction[[A], R]: ...
     @overload
-    def __call__(self, fn: Callable[[list[A]], list[R] | None], /) -> TaskFunction[[A], R]: ...
+    def __call__[A, R](
+        self, fn: Callable[[list[A]], list[R] | None], /
+    ) -> TaskFunction[[A], R]: ...
     @overload
     def __call__(self, fn: Callable[..., Any], /) -> TaskFunction[..., Any]: ...
 
@@ -195,9 +184,24 @@ class Handler:
             options = end_notices.with_header(options, self.agent.name)
         return secret_arguments.with_header(options, self.signature.secret_names)
 
+    def in_this_process(self) -> Handler:
+        """Returns a version of the handler that runs without process isolation.
+
+        Neither a dry replay's ban on writes nor a test's mocks would apply in another process.
+        """
+        if self.isolation == "none":
+            return self
+        local = copy.copy(self)
+        local.isolation = "none"
+        return local
+
     def may_retry(self, error: BaseException) -> bool:
         """Returns whether a task may be tried again after this exception."""
         return isinstance(error, self.retry_on) and not isinstance(error, self.no_retry_on)
+
+    def restore_details(self, arguments: dict[str, Any], args: bytes, header: str) -> None:
+        """Restores the zones and unset fields in the `arguments` that were read from `args`."""
+        value_details.restore(arguments, header)
 
     def errors_in(self, args: bytes) -> list[Any]:
         """Returns the pydantic errors that make `bind_json` reject these arguments."""

@@ -36,6 +36,8 @@ from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 
 Scope = Literal["task", "worker"]
+worker_values: Final[dict[object, Any]] = {}
+"""The open values with the scope "worker". They outlive a task, as a module's variables do."""
 InThread = Callable[..., Awaitable[Any]]
 
 _log: Final = logging.getLogger("coordq.depends")
@@ -295,7 +297,7 @@ def _parameters(provider: Callable[..., Any]) -> list[inspect.Parameter]:
     """Returns the parameters of a provider that can be passed by name."""
     try:
         signature = read_signature(provider)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         # Some C functions have no signature. They are called without arguments.
         return []
     declared: list[inspect.Parameter] = []
@@ -465,6 +467,8 @@ class _WorkerScopedValue:
                 except BaseException as error:  # noqa: BLE001 - it is raised where the value is used
                     self._fail(error)
                     return
+                worker_values[self] = value
+                stack.callback(worker_values.pop, self)
                 self._ready.set_result(value)
                 await self._closing.wait()
         except Exception:  # noqa: BLE001 - the others must be closed, too

@@ -17,7 +17,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from pydantic_core import from_json
 
@@ -30,7 +30,8 @@ from coordq.work.handlers.topics import check_pattern
 from coordq.work.tasks.options.model import DEFAULTS
 from coordq.work.tasks.options.spec import MAX_ATTEMPTS
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.values.model_values import has_model_type
+from coordq.work.values.model_values import has_model_type
+from coordq.work.values.value_details import WHOLE, restore_one
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -192,6 +193,14 @@ class Listener(Handler):
         ((name, hint),) = signature.parameters.items()
         return name if name in signature.required and has_model_type(hint) else ""
 
+    def restore_details(self, arguments: dict[str, Any], args: bytes, header: str) -> None:
+        """Restores the zones and unset fields in the `arguments` that were read from a body."""
+        name = self._parameter_for_whole(args)
+        if name in arguments:
+            arguments[name] = restore_one(WHOLE, arguments[name], header)
+        else:
+            super().restore_details(arguments, args, header)
+
     def errors_in(self, args: bytes) -> list[Any]:
         """Returns pydantic's errors for a message's body, with their locations in the body."""
         parameter = self._parameter_for_whole(args)
@@ -246,10 +255,7 @@ class _KindProtocol(Protocol):
     def kind(self) -> str: ...
 
 
-L = TypeVar("L", bound=_KindProtocol)
-
-
-def find_listener(listeners: Collection[L], kind: str) -> L | None:
+def find_listener[L: _KindProtocol](listeners: Collection[L], kind: str) -> L | None:
     """Returns the mailbox listener that handles messages of this `kind`.
 
     Falls back to a listener that declares no kind, or else returns None.

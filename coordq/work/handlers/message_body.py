@@ -9,13 +9,8 @@ from typing import Any
 from pydantic_core import ValidationError
 
 from coordq.errors import InvalidInput, invalid_message
-from coordq.work.tasks.values.payload import FLAT, is_model_class, why_not_json
-from coordq.work.tasks.values.type_codec import (
-    ArgumentCodec,
-    check_json,
-    compile_arguments,
-    holds_secret,
-)
+from coordq.work.values.payload import FLAT, is_model_class, why_not_json
+from coordq.work.values.type_codec import ArgumentCodec, check_json, compile_arguments, holds_secret
 
 
 def plain_body(body: Any) -> Any:

@@ -182,7 +182,7 @@ class Hooks:
                 result = hook(*args, **more)
                 if inspect.isawaitable(result):
                     await result
-            except (asyncio.CancelledError, GeneratorExit, Suspended):
+            except asyncio.CancelledError, GeneratorExit, Suspended:
                 raise
             except BaseException:  # noqa: BLE001 - as promised in the module's docstring
                 _log.exception("%s failed", function_name(hook))

@@ -7,30 +7,41 @@ These are functions, and not methods, so that an editor does not offer them afte
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic_core import to_json
 
 from coordq.base import clock
-from coordq.work.handlers.replay.errors.final_errors import is_final, is_replayed
-from coordq.work.handlers.replay.identity import running_task
+from coordq.work.journal.model import START_OVER, STEP, SUCCEEDED, Entry
+from coordq.work.journal.saved_state import dump_pending_result
+from coordq.work.replay.errors.final_errors import is_final, is_replayed
+from coordq.work.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import ContinuedAsNew
-from coordq.work.tasks.journal.model import START_OVER, STEP, SUCCEEDED, Entry
-from coordq.work.tasks.journal.saved_state import dump_pending_result
+from coordq.work.values.headers import write_headers
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
-    from coordq.work.handlers.replay.errors.cancellation import RunCancellation
+    from coordq.work.journal.parsed import ParsedJournal
+    from coordq.work.journal.run_cache_calls import WaitAnswer
+    from coordq.work.replay.errors.cancellation import RunCancellation
     from coordq.work.tasks.calls.claim import Claim
-    from coordq.work.tasks.calls.run_cache import WaitAnswer
+    from coordq.work.tasks.calls.finish import TaskOutcome
     from coordq.work.tasks.control_exceptions import Suspended
 
 
 def set_batch(ctx: Context, tasks: tuple[Context, ...]) -> None:
     """Makes `ctx` the context of a batch, whose tasks have the contexts `tasks`."""
     ctx._tasks = tasks
+
+
+def note_files_at_start(journal: ParsedJournal, folder: str) -> None:
+    """Lets a replay tell the files that its handler removes from those that were already gone."""
+    _, changes = journal.file_changes()
+    journal.files_at_start = {path for path in changes if os.path.isfile(Path(folder, path))}  # noqa: PTH113 - it never raises
 
 
 def call_sync(ctx: Context, handler: Callable[[], Any]) -> Any:
@@ -65,11 +76,6 @@ def cancellation(ctx: Context) -> RunCancellation | None:
     return None if ctx._backend is None else ctx._create_run().cancellation
 
 
-def has_steps_left(ctx: Context) -> bool:
-    """Returns whether any clean-up step may be unfinished because the run ended too soon."""
-    return ctx._run is not None and ctx._run.cancellation.has_steps_left()
-
-
 async def on_continue(ctx: Context, error: BaseException) -> None:
     """Records that the handler has ended with `ctx.continue_as_new`. Raises any other `error`."""
     request = error
@@ -82,12 +88,19 @@ async def on_continue(ctx: Context, error: BaseException) -> None:
 
 
 async def next_arguments(ctx: Context) -> bytes | None:
-    """Returns the stored form of the `continue_as_new` arguments, or None if there are none."""
+    """Returns the stored form of the `continue_as_new` arguments, or None if there are none.
+
+    If the arguments need other headers than the task has, a second line holds those.
+    """
     run = ctx._run
     if run is None or run.next_arguments is None:
         return None
     what = f"The arguments of task {ctx.name!r}"
-    return await run.backend.store_blob(run.claim, run.next_arguments, what)
+    stored = await run.backend.store_blob(run.claim, run.next_arguments, what)
+    headers = run.next_headers
+    if headers is None:
+        return stored
+    return b"%b\n%b" % (stored, write_headers(headers).encode() if headers else b"")
 
 
 def close(ctx: Context) -> None:
@@ -115,23 +128,30 @@ def resume(ctx: Context, claim: Claim, answer: WaitAnswer) -> bool:
     return True
 
 
-def spent_tokens(ctx: Context) -> float:
-    """Returns the total that the run has reported for its task's limits."""
-    return ctx._tokens
+async def end_writes(ctx: Context, *, may_write: bool) -> None:
+    """Sends a run's remaining chunks and notes, or discards them if `may_write` is false.
+
+    It then waits up to a second for the steps to leave wait lists and release their permits.
+    """
+    if (run := ctx._run) is None:
+        return
+    # `finally` blocks, and steps that were interrupted, may have removed files.
+    has_removed_files = run.written_files.note_removals()
+    has_entries = run.note_end() or has_removed_files
+    await run.writer.close(may_write=may_write, sends_entries=has_entries)
+    if run.steps.limits is not None:
+        await run.steps.limits.withdraw_and_flush(timeout_s=1.0)
 
 
-async def close_writer(ctx: Context, *, may_write: bool) -> None:
-    """Sends a run's remaining chunks and notes, or discards them if `may_write` is false."""
-    if ctx._run is not None:
-        # `finally` blocks, and steps that were interrupted, may have removed files.
-        has_removed_files = ctx._run.written_files.note_removals()
-        await ctx._run.writer.close(may_write=may_write, sends_entries=has_removed_files)
-
-
-async def settle_step_limits(ctx: Context) -> None:
-    """Waits up to a second for the run's steps to leave wait lists and release their permits."""
-    if ctx._run is not None and ctx._run.steps.limits is not None:
-        await ctx._run.steps.limits.withdraw_and_flush(timeout_s=1.0)
+def complete_outcome(ctx: Context, outcome: TaskOutcome) -> None:
+    """Adds the run's spending, its last write and its unfinished clean-up to its outcome."""
+    outcome.units = ctx.spent
+    outcome.tokens = ctx._tokens
+    if run := ctx._run:
+        # An isolated handler writes from its own process, so keep the number that it reported.
+        outcome.last_write = run.writer.confirmed or outcome.last_write
+        if outcome.has_clean_up is None and run.cancellation.has_steps_left():
+            outcome.has_clean_up = True
 
 
 def stop_reason(ctx: Context) -> Suspended | None:
@@ -145,11 +165,6 @@ def note_given_up_wait(ctx: Context) -> bool:
     Returns True if the handler's own code abandoned the wait, and False if coordq ended the run.
     """
     return ctx._run is not None and ctx._run.waits.suspension.note_given_up()
-
-
-def last_write(ctx: Context) -> int:
-    """Returns the serial number of the run's last write that Redis has confirmed."""
-    return 0 if ctx._run is None else ctx._run.writer.confirmed
 
 
 async def check_all_awaited(ctx: Context) -> None:
@@ -177,6 +192,8 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     await run.scope.finish()
     if run.ended_by is not None or run.is_stopped:
         return
+    is_after_last_call = bool(run.scope.last_received) and not run.cancellation.is_replaying()
+    run.has_raised = is_after_last_call and not is_replayed(error)
     if not is_final(error):
         run.clean_up.end()
         run.inner_clean_ups.end_all(run.scope)
@@ -191,6 +208,7 @@ async def check_replay(ctx: Context) -> None:
         run = ctx._create_run()
         run.written_files.check()  # A handler that continues from a checkpoint may have no calls.
         await run.order.catch_up(None)
+        await run.written_files.check_versions(run.scope)
 
 
 def has_unread(ctx: Context) -> bool:
@@ -254,7 +272,7 @@ def take_over(ctx: Context, last_write: int) -> None:
     # Turn off the check for journal mismatches. The handler has already passed that check, in this
     # run or an earlier one.
     run.order.expect_nothing()
-    run.written_files.needs_check = False
+    run.written_files.skip_checks()
     run.scope = run.new_scope("", running_task())
     run.writer.continue_after(last_write)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coordq.base import features, inline
 from coordq.work.handlers.default_client import get_async_client, get_client
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 # Allow private member access, because this module calls the internals of `client.tasks.enqueue`.
 # ruff: noqa: SLF001
 
-T = TypeVar("T")
 AfterEnqueue = Callable[[Any], None]
 """A callback that receives a task's handle once Redis has stored the task."""
 
@@ -67,7 +66,7 @@ async def as_async_handle(handle: Any) -> Any:
     return tasks._handle(EnqueueResult(handle.id, handle.created))
 
 
-async def call_hooks(handler: Handler, call: Callable[..., T], *args: Any) -> T:
+async def call_hooks[T](handler: Handler, call: Callable[..., T], *args: Any) -> T:
     """Runs enqueue hooks from async code.
 
     Under Django, the hooks run in a thread, because Django's ORM cannot be used on an event loop.

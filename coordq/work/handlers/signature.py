@@ -33,21 +33,17 @@ from coordq.work.handlers.injection import (
     resolve_hint,
 )
 from coordq.work.tasks.arguments import BaseHandle
-from coordq.work.tasks.values.argument_errors import (
-    explain_problems,
-    invalid_argument,
-    no_such_parameter,
-)
-from coordq.work.tasks.values.model_values import ModelConverter, has_model_type
-from coordq.work.tasks.values.round_trip import ValueChanged
-from coordq.work.tasks.values.secret_arguments import names_in_schema, secret_fields
-from coordq.work.tasks.values.text_values import (
+from coordq.work.values.argument_errors import explain_problems, invalid_argument, no_such_parameter
+from coordq.work.values.model_values import ModelConverter, has_model_type
+from coordq.work.values.round_trip import ValueChanged
+from coordq.work.values.secret_arguments import names_in_schema, secret_fields
+from coordq.work.values.text_values import (
     TextConverter,
     has_text_type,
     text_type_name,
     translate_lazy_texts,
 )
-from coordq.work.tasks.values.type_codec import (
+from coordq.work.values.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
     ResultCodec,
@@ -58,6 +54,7 @@ from coordq.work.tasks.values.type_codec import (
     compile_result,
     first_line,
 )
+from coordq.work.values.value_details import DetailedArguments
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -268,7 +265,7 @@ class Signature:
                 else:
                     self._converters[name] = TextConverter(hint)
         try:
-            self._result = self._result or compile_result(self.task, self.returns)
+            self._result = self._result or compile_result(self.task, self.returns, omits_unset=True)
             self._arguments = self._arguments or compile_arguments(
                 self.task,
                 self.parameters,
@@ -303,7 +300,14 @@ class Signature:
                 hints[parameter.name] = hint
             else:
                 dependencies[parameter.name] = dependency
-        self._resolve_result_and_extra(names, is_final=is_final)
+        if self._checks_hints:
+            original = original_of(shape.fn)
+            self.returns = resolve_hint(shape.returns, original, names, imports=is_final)
+            if shape.extra is not _EMPTY:
+                self.extra = resolve_hint(shape.extra, original, names, imports=is_final)
+        elif shape.extra is not _EMPTY or (shape.is_decorated and not self.batched):
+            # Accept any extra argument, since a decorator may have parameters of its own.
+            self.extra = Any
         self.dependency_graph = build_graph(
             dependencies, always=self._always, names=names, imports=is_final
         )
@@ -325,17 +329,6 @@ class Signature:
         if not self._checks_hints:
             self._drop_hints()
         self._resolved = True
-
-    def _resolve_result_and_extra(self, names: Mapping[str, Any], *, is_final: bool) -> None:
-        shape = self.shape
-        if self._checks_hints:
-            original = original_of(shape.fn)
-            self.returns = resolve_hint(shape.returns, original, names, imports=is_final)
-            if shape.extra is not _EMPTY:
-                self.extra = resolve_hint(shape.extra, original, names, imports=is_final)
-        elif shape.extra is not _EMPTY or (shape.is_decorated and not self.batched):
-            # Accept any extra argument, since a decorator may have parameters of its own.
-            self.extra = Any
 
     def _hint_of(
         self, parameter: inspect.Parameter, names: Mapping[str, Any], *, is_final: bool
@@ -420,14 +413,17 @@ class Signature:
         return self._write(codec, translated)
 
     def _write(self, codec: ArgumentCodec, named: dict[str, Any]) -> dict[str, Any]:
+        originals = {}
         try:
             for name, converter in self._converters.items():
                 if name in named:
+                    originals[name] = named[name]
                     named[name] = converter.write(named[name])
             values = codec.from_python(named) if codec.simple else named
             for name, value in values.items():
                 self._check(name, value, exact=codec.simple)
-            return codec.to_jsonable(values)
+            written = codec.to_jsonable(values)
+            return DetailedArguments(written, originals) if originals else written
         except InvalidArguments:
             raise
         except ValueChanged as error:

@@ -22,7 +22,7 @@ from collections.abc import (
     Iterator,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 from uuid import UUID
 
 from coordq.base import inline
@@ -42,6 +42,7 @@ from coordq.work.tasks.options.model import (
     warn_of_dropped_limits,
 )
 from coordq.work.tasks.options.table import DEPENDS_ON, NAMES
+from coordq.work.values import value_details
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -49,15 +50,11 @@ if TYPE_CHECKING:
     from coordq.work._sync.api import TaskHandle
     from coordq.work.api import AsyncTaskHandle
     from coordq.work.handlers.handler import Handler
+    from coordq.work.journal.output.model import OutputItem
     from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.options.typed import EnqueueOptionsDict
-    from coordq.work.tasks.output.model import OutputItem
 
-P = ParamSpec("P")
-R = TypeVar("R")
-DirectP = ParamSpec("DirectP")
-DirectR = TypeVar("DirectR")
 _INSTEAD_OF_CELERY: Final = {
     "delay_on_commit": "use {task}.delay(...), which waits for the commit",
     "apply_async": "use {task}.options(delay=..., queue=...).delay(...)",
@@ -70,10 +67,7 @@ _INSTEAD_OF_CELERY: Final = {
 }
 
 
-H = TypeVar("H", bound="TaskHandle[Any] | AsyncTaskHandle[Any]")
-
-
-class _Typed(BaseHandle, Generic[H]):
+class _Typed[H: TaskHandle[Any] | AsyncTaskHandle[Any]](BaseHandle):
     """The attributes shared by sync and async typed handles. None of them calls Redis."""
 
     __slots__ = ("_handler", "_has_default_client", "_raw")
@@ -109,7 +103,7 @@ class _Typed(BaseHandle, Generic[H]):
         return f"<{type(self).__name__} {self._handler.name} {task_id}>"
 
 
-class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
+class TypedHandle[R](_Typed["TaskHandle[Any]"]):
     """A task that was enqueued, with a typed result."""
 
     __slots__ = ()
@@ -163,7 +157,7 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         return AsyncTypedHandle(self._handler, await sending.as_async_handle(self._raw))
 
 
-class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
+class AsyncTypedHandle[R](_Typed["AsyncTaskHandle[Any]"]):
     """A task that was enqueued, with a typed result to await."""
 
     __slots__ = ()
@@ -197,7 +191,7 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         return await self._raw.cancel(reason, force=force)
 
 
-class TaskFunction(Generic[P, R]):
+class TaskFunction[**P, R]:
     """A function that is a task: enqueue it, or call it as a plain function.
 
     `@agent.task` creates these objects. In a type hint, `TaskFunction[[str], int]` is a task that
@@ -274,9 +268,10 @@ class TaskFunction(Generic[P, R]):
         signature = self.handler.signature
         options = self.handler.with_reserved_headers(self._options)
         bound = signature.bind((), arguments, by_name=True)
+        options = dict(value_details.with_header(options, bound))
         if inline.runner is not None:
             inline.runner.note_agent(self.handler.agent)
-        return self.name, bound, dict(fill_keys(self.name, bound, options))
+        return self.name, dict(bound), dict(fill_keys(self.name, bound, options))
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
         """Enqueues a call with these arguments, using [the default client][coordq.get_client].
@@ -375,6 +370,9 @@ class TaskFunction(Generic[P, R]):
         # Fill in placeholders, as in `unique="user:{id}"`. For a flow node, leave that to the flow,
         # which alone knows the final arguments.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
+        if type(arguments) is not dict:
+            options = value_details.with_header(options, arguments)
+            arguments = dict(arguments)
         task = OutgoingTask(self._name_of_call(), arguments, dict(options))
         if signature.secret_names or self.handler.hooks.has_end_hooks:
             task.options.update(self.handler.with_reserved_headers(task.options))
@@ -456,7 +454,7 @@ class TaskFunction(Generic[P, R]):
 
 if TYPE_CHECKING:
 
-    class DeclaredTask(TaskFunction[P, R], Generic[P, R, DirectP, DirectR]):
+    class DeclaredTask[**P, R, **DirectP, DirectR](TaskFunction[P, R]):
         """The static type of `@agent.task`: a TaskFunction whose direct calls are checked.
 
         `P` and `R` are the parameters and result when the task is enqueued. `DirectP` and `DirectR`

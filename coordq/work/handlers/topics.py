@@ -7,6 +7,7 @@ matches in the same way; the two are tested against each other.
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from functools import lru_cache
 from typing import Final
 
@@ -20,8 +21,8 @@ RESERVED: Final = ("task", "flow", "worker", "fleet", "agent", "bus", "session")
 _TOPIC: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
 _PATTERN: Final = re.compile(r"(([A-Za-z0-9_-]+|\*)\.)*([A-Za-z0-9_-]+|\*\*?)\Z")
 _RULE: Final = (
-    f"use words of letters, digits, '_' and '-' with dots between them, up to {WORDS_MAX} words "
-    f"and {LENGTH_MAX} characters"
+    "use words of ASCII letters, digits, '_' and '-' with dots between them, up to "
+    f"{WORDS_MAX} words and {LENGTH_MAX} characters"
 )
 
 
@@ -71,6 +72,18 @@ def matches(pattern: str, topic: str) -> bool:
     return len(expected) == len(words) and all(
         expected_word in {"*", word} for expected_word, word in zip(expected, words, strict=True)
     )
+
+
+def is_covered(pattern: str, others: Collection[str]) -> bool:
+    """Returns whether every topic that `pattern` matches is also matched by one of `others`."""
+    words = pattern.split(".")
+    shapes = [words]
+    if words[-1] == "**":
+        words.pop()
+        shapes = [words + ["*"] * count for count in range(WORDS_MAX - len(words) + 1)]
+    # As a word of a topic, "*" is matched only by a wildcard.
+    topics = [".".join(shape) for shape in shapes if shape]
+    return all(any(matches(other, topic) for other in others) for topic in topics)
 
 
 def includes_events(pattern: str) -> bool:

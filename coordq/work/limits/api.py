@@ -10,6 +10,7 @@ from __future__ import annotations
 import builtins
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from coordq.base.durations import Duration, as_seconds
@@ -17,13 +18,15 @@ from coordq.base.number_validation import is_number
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, SMALL_PAGE, chunks
+from coordq.engine.call import SMALL_PAGE, as_text, chunks
+from coordq.engine.scan import scan_pages
 from coordq.errors import InvalidInput, NotFound
 from coordq.work.limits import calls
 from coordq.work.limits.calls import LimitView
 from coordq.work.limits.model import (
     LIMITS_SHARD,
     PERIOD_MAX_S,
+    RESTRICTIONS,
     Limit,
     encode_limit_name,
     make_limit,
@@ -40,7 +43,8 @@ class AsyncLimitsAPI(AsyncAPIBase):
     A task counts against the limits that it names, such as `limits=["openai:gpt-4"]`, and always
     against `queue:<queue>`, `task:<name>` and `tenant:<tenant>`. A limit without a key, such as
     `openai` or `queue`, applies to each key separately. Steps count against the limits that they
-    name in `ctx.step.options(limits=...)`, just as tasks do.
+    name in `ctx.step.options(limits=...)`, just as tasks do. A task or step that names a limit
+    which was never set waits until it is set.
     """
 
     async def set(self, name: str, /, **options: Any) -> LimitView:
@@ -65,6 +69,7 @@ class AsyncLimitsAPI(AsyncAPIBase):
             ordered (bool): Runs the tasks of each key one at a time, in the order in which Redis
                 accepted them. A task keeps its key through retries and waits, until it has ended.
                 Existing tasks are ordered by age, which requires one scan of all tasks.
+            unlimited (bool): Removes all other settings, and lets the limit's tasks run freely.
 
         Raises:
             InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`), or the limit has
@@ -76,7 +81,7 @@ class AsyncLimitsAPI(AsyncAPIBase):
             await self._engine.run(calls.set_limit(shard, limit, shards=self._shards))
         if limit.ordered:
             await self._finish_ordering(limit.name)
-        await self._wake(limit.name)
+        await self._engine.run_on_shards(calls.release_waiting, limit.name)
         return await self.get(name)
 
     async def _change(self, name: str, changes: Mapping[str, Any]) -> Limit:
@@ -88,8 +93,8 @@ class AsyncLimitsAPI(AsyncAPIBase):
             text, general_text = await self._engine.execute(
                 LIMITS_SHARD, "HMGET", key, limiter, general_name
             )
-            old = read_limit(limiter, text)
-            general = read_limit(general_name, general_text)
+            old = read_limit(limiter, as_text(text))
+            general = read_limit(general_name, as_text(general_text))
             limit = make_limit(name, **merge_settings(old, changes))
             in_force = old or general
             if limit.ordered and not (in_force and in_force.ordered):
@@ -136,18 +141,10 @@ class AsyncLimitsAPI(AsyncAPIBase):
         Uses SCAN, because walking the indexes would miss tasks that move between indexes.
         """
         prefix = keys.task(keys.root(self._engine.namespace, shard), "")
-        cursor = None
-        while cursor != b"0":
-            words = ("SCAN", cursor or "0", "MATCH", f"{prefix}*", "COUNT", PAGE)
-            cursor, names = await self._engine.execute(shard, *words)
-            ids = [name.decode(errors="replace").removeprefix(prefix) for name in names]
-            for page in chunks(ids, calls.ORDER_PAGE):
-                yield page
-
-    async def _wake(self, name: str) -> None:
-        """Lets the tasks that wait for a limit try again, on all shards."""
-        for shard in range(self._shards):
-            await self._engine.run(calls.release_waiting(shard, name))
+        execute = partial(self._engine.execute, shard)
+        async for names in scan_pages(execute, "SCAN", match=f"{prefix}*"):
+            for page in chunks(names, calls.ORDER_PAGE):
+                yield [name.removeprefix(prefix) for name in page]
 
     async def get(self, name: str, /) -> LimitView:
         """Returns a limiter's settings and current state. Raises NotFound (limit-not-found)."""
@@ -171,18 +168,19 @@ class AsyncLimitsAPI(AsyncAPIBase):
         return await list_limits(self._engine)
 
     async def delete(self, name: str, /) -> None:
-        """Deletes a limit and wakes its waiting tasks. Raises NotFound (limit-not-found)."""
+        """Deletes a limit, so that its tasks run without it. Raises NotFound (limit-not-found).
+
+        The tasks of a deleted key, such as `api:acme`, follow the general limit `api` again.
+        """
         limiter = encode_limit_name(name)
-        known = False
-        for shard in range(self._shards):
-            known |= await self._engine.run(calls.delete_limit(shard, limiter))
+        deleted = await self._engine.run_on_shards(calls.delete_limit, limiter)
         # Deleting `api:acme` makes the general limit `api` apply instead. If that limit has
         # `ordered=True`, the existing tasks must now be put in order. Check this even if nothing
         # was deleted, in case an earlier `delete` call was interrupted here.
         if await self._is_ordered(limiter):
             await self._order_tasks(limiter)
-        await self._wake(limiter)
-        if not known:
+        await self._engine.run_on_shards(calls.release_waiting, limiter)
+        if not any(deleted):
             raise await self._unknown(name)
 
     async def pause(self, name: str, /, duration: Duration | None = None) -> None:
@@ -194,23 +192,19 @@ class AsyncLimitsAPI(AsyncAPIBase):
             InvalidInput: A value is not valid (`invalid-limit`).
         """
         limiter = encode_limit_name(name)
-        ms = _pause_ms(duration)
-        for shard in range(self._shards):
-            await self._engine.run(calls.pause_limit(shard, limiter, ms))
+        await self._engine.run_on_shards(calls.pause_limit, limiter, _pause_ms(duration))
 
     async def resume(self, name: str, /) -> None:
         """Resumes a paused limit and wakes its waiting tasks."""
         limiter = encode_limit_name(name)
-        for shard in range(self._shards):
-            await self._engine.run(calls.pause_limit(shard, limiter, 0))
-        await self._wake(limiter)
+        await self._engine.run_on_shards(calls.pause_limit, limiter, 0)
+        await self._engine.run_on_shards(calls.release_waiting, limiter)
 
 
 def _warn_of_lost_settings(name: str, general: Limit, given: Mapping[str, Any]) -> None:
     """Warns if a limit such as `api:acme` omits a setting of the `api` limit that it overrides."""
-    restrictions = ("rate", "concurrency", "quota", "ordered")
-    lost = [one for one in restrictions if getattr(general, one) and one not in given]
-    if lost:
+    lost = [one for one in RESTRICTIONS if getattr(general, one) and one not in given]
+    if lost and not given.get("unlimited"):
         _log.warning(
             "The limit %r overrides %r for that key, and lacks its %s. Set that too if it "
             "should still apply.",
@@ -240,8 +234,7 @@ async def list_limits(engine: AsyncEngine, *limiters: str) -> list[LimitView]:
     wanted = set(limiters)
     parts = []
     if not limiters:
-        for shard in range(engine.shards):
-            wanted.update(await engine.run(calls.list_limiters(shard)))
+        wanted.update(*await engine.run_on_shards(calls.list_limiters))
     for shard in range(engine.shards):
         for page in chunks(sorted(wanted), SMALL_PAGE):
             parts += await engine.run(calls.get_limits(shard, *page))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -26,8 +27,7 @@ class LimitView(JSONFields):
     limit: Limit | None
     """The settings, or None if no limit is set.
 
-    A limiter without settings can still be paused. It can also have waiting tasks left over from
-    before its limit was deleted.
+    A limiter without settings can still be paused, and can have waiting tasks.
     """
     is_exact: bool
     """Whether the limit is set for this exact name, such as `api:acme`, rather than for `api`."""
@@ -47,8 +47,16 @@ class LimitView(JSONFields):
     next_start_ms: int | None
     """Milliseconds until the next task may start.
 
-    0 means now. None means that a running task must end first, or that the limit must be resumed.
+    0 means now. None means that a running task must end first, or that the limit must be resumed or
+    set.
     """
+
+    @property
+    def is_unset(self) -> bool:
+        """Whether tasks have to wait because the limit was never set."""
+        is_built_in = self.limiter.partition(":")[0] == UNIQUE_KEY_LIMIT
+        is_closed = self.next_start_ms is None and self.paused_ms is not None
+        return self.limit is None and is_closed and not is_built_in
 
 
 def _none_if_negative(number: int) -> int | None:
@@ -58,7 +66,7 @@ def _none_if_negative(number: int) -> int | None:
 def read_limit_view(reply: list[Any]) -> LimitView:
     """Reads one limit from a reply of limits/get."""
     limiter, is_exact, text, paused_ms, running, spent, waiting, tokens, next_start_ms = reply
-    name = unquote(limiter.decode())
+    name = unquote(limiter)
     name_without_key, _, _ = name.partition(":")
     return LimitView(
         limiter=name,
@@ -141,11 +149,8 @@ def order_tasks(name: str, ids: Sequence[str]) -> Call[None]:
 
 def find_order_refusal(shard: int, name: str, ids: Sequence[str]) -> Call[tuple[str, str] | None]:
     """Finds a task that prevents setting `ordered=True`. The reply is its ID and the reason."""
-
-    def read(reply: Any) -> tuple[str, str] | None:
-        return (reply[0].decode(), reply[1].decode(errors="replace")) if reply else None
-
-    return Call("limits/order_tasks", shard, (name, "check", *ids), read)
+    args = (name, "check", *ids)
+    return Call("limits/order_tasks", shard, args, lambda reply: tuple(reply) if reply else None)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
@@ -158,22 +163,13 @@ def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
 
 def list_limiters(shard: int) -> Call[list[str]]:
     """Lists up to 1,000 limiters on one shard that are set, paused or have waiting tasks."""
-    return Call(
-        "limits/get",
-        shard,
-        (),
-        lambda reply: [limiter.decode(errors="replace") for limiter in reply],
-    )
+    return Call("limits/get", shard, (), list)
 
 
 def get_limits(shard: int, *limiters: str) -> Call[list[LimitView]]:
     """Reads one or more limits on one shard."""
-    return Call(
-        "limits/get",
-        shard,
-        limiters,
-        lambda reply: read_each("limit", read_limit_view, zip(reply[1:], strict=True)),
-    )
+    read = partial(read_each, "limit", read_limit_view)
+    return Call("limits/get", shard, limiters, lambda reply: read(zip(reply[1:], strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,8 +214,8 @@ def read_ordered_place(reply: Any) -> OrderedPlace | None:
     if not reply:
         return None
     limiter, before, total, first_id = reply
-    key = unquote(limiter.decode(errors="replace"))
-    return OrderedPlace(key, before, total - before - 1, first_id.decode(errors="replace"))
+    key = unquote(limiter)
+    return OrderedPlace(key, before, total - before - 1, first_id)
 
 
 def read_limit_wait(reply: Any) -> LimitWait | None:

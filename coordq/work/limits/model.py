@@ -20,7 +20,7 @@ from coordq.base.durations import DURATION_FORMS, as_seconds
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
-from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.base.untrusted_data import check_shape, none_if_damaged
 from coordq.base.wording import did_you_mean, format_decimal
 from coordq.engine.codes import LIMIT_POLICY, LIMIT_WINDOW
 from coordq.errors import InvalidInput
@@ -54,6 +54,7 @@ LIMITS_MAX: Final = 8
 """The maximum number of limits that one task may name."""
 PERIOD_MIN_S: Final = 0.001
 PERIOD_MAX_S: Final = 366 * 86_400.0
+RESTRICTIONS: Final = ("rate", "concurrency", "quota", "ordered")
 _STORED_QUOTA: Final = "budget"
 """The key under which a limit's stored JSON holds the quota."""
 
@@ -142,7 +143,7 @@ def _check_amount(field: str, value: object, shown_value: object) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Limit(JSONFields):
-    """A limit; at least one of rate, concurrency, quota and ordered is set."""
+    """A limit. It has at least one of rate, concurrency, quota and ordered, or is unlimited."""
 
     name: str
     rate: Rate | None = None
@@ -171,6 +172,8 @@ class Limit(JSONFields):
     """
     ordered: bool = False
     """Whether the tasks of a key run one at a time, each after all earlier ones have ended."""
+    unlimited: bool = False
+    """Whether the limit restricts nothing. Its tasks would wait if it were not set at all."""
 
     def __post_init__(self) -> None:
         _check_limit(self)
@@ -229,7 +232,7 @@ class Limit(JSONFields):
         if self.quota:
             units, period_s = self.quota
             parts.append(f"{format_decimal(units)} units in {period_s:g} s")
-        return "; ".join(parts)
+        return "; ".join(parts) or "anything"
 
 
 def _check_whole(field: str, value: object, maximum: int) -> None:
@@ -274,12 +277,15 @@ def _check_limit(limit: Limit) -> None:
     _check_whole("burst", limit.burst, AMOUNT_MAX)
     _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
     _check_order(limit)
-    if not (limit.rate or limit.concurrency or limit.quota or limit.ordered):
+    restricts = any(getattr(limit, setting) for setting in RESTRICTIONS)
+    if not restricts and not limit.unlimited:
         raise _invalid(
             "rate",
-            f"Limit {limit.name!r} limits nothing: give rate=, concurrency=, quota= or ordered=; "
-            "delete it with limits.delete.",
+            f"Limit {limit.name!r} limits nothing: give rate=, concurrency=, quota= or ordered=, "
+            "or else unlimited=True.",
         )
+    if limit.unlimited is not (not restricts):
+        raise _invalid("unlimited", "Use unlimited=True, and no other setting with it.")
     sliding = limit.window == "sliding"
     if limit.burst and (sliding or not limit.rate):
         raise _invalid("burst", "burst= needs rate= and window='bucket'.")
@@ -302,9 +308,9 @@ def _check_limit(limit: Limit) -> None:
 
 def merge_settings(old: Limit | None, changes: Mapping[str, Any]) -> dict[str, Any]:
     """Applies `changes` to a limit's settings, dropping settings that no longer apply."""
-    kept = old.non_default_settings() if old else {}
+    kept = old.non_default_settings() if old and not changes.get("unlimited") else {}
     removed = {name for name, value in changes.items() if not value}
-    obsolete: list[str] = []
+    obsolete = ["unlimited"] if any(map(changes.get, RESTRICTIONS)) else []
     if "rate" in removed:
         obsolete += ["burst", "window"]
     if "concurrency" in removed or changes.get("ordered"):
@@ -388,21 +394,17 @@ def check_units(field: str, value: object) -> float:
     return float(value)
 
 
-def read_limit(limiter: str, text: bytes | None) -> Limit | None:
+@none_if_damaged
+def read_limit(limiter: str, text: str) -> Limit:
     """Parses a value of the Redis hash `limits`. Returns None if it is missing or malformed."""
-    if text is None:
-        return None
-    try:
-        # The JSON follows the eight fields that the scripts read, see `Limit.to_redis`.
-        settings = read_json(text.split(b" ", 8)[8])
-        if _STORED_QUOTA in check_shape(settings, dict):
-            settings["quota"] = settings.pop(_STORED_QUOTA)
-        for field in ("rate", "quota"):
-            if field in settings:
-                settings[field] = tuple(check_shape(settings[field], [float]))
-        return Limit(limiter, **settings)
-    except READ_ERRORS:
-        return None
+    # The JSON follows the eight fields that the scripts read, see `Limit.to_redis`.
+    settings = read_json(text.split(" ", 8)[8])
+    if _STORED_QUOTA in settings:
+        settings["quota"] = settings.pop(_STORED_QUOTA)
+    for field in ("rate", "quota"):
+        if field in settings:
+            settings[field] = tuple(check_shape(settings[field], [float]))
+    return Limit(limiter, **settings)
 
 
 def _invalid(field: str, message: str) -> InvalidInput:

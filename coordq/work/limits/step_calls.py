@@ -76,8 +76,6 @@ class Granted(NamedTuple):
 
     is_exclusive: bool
     """Whether the step holds the only permit of a limit, and so was promised to run alone."""
-    unset: list[str]
-    """The step's limiters for which no limit is set."""
 
 
 class Pause(NamedTuple):
@@ -92,17 +90,17 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
 
     def read(reply: list[Any]) -> Granted | StepWait:
         match reply:
-            case [b"granted", is_exclusive, *unset]:
-                return Granted(is_exclusive == 1, [limiter.decode() for limiter in unset])
-            case [b"wait", limiter, wait_ms, should_stay]:
-                return StepWait(limiter.decode(), wait_ms / 1000, should_stay == 1)
-            case [b"too-large", limiter, quota]:
-                raise _too_large(request, unquote(limiter.decode()), float(quota))
-            case [b"reserved", limiter]:
-                raise _reserved_limit_error(request, unquote(limiter.decode()))
-            case [b"deadlock", limiter]:
-                raise _deadlock(request, unquote(limiter.decode()))
-        raise _only_for_tasks(request, unquote(reply[1].decode()))
+            case ["granted", is_exclusive]:
+                return Granted(is_exclusive == 1)
+            case ["wait", limiter, wait_ms, should_stay]:
+                return StepWait(limiter, wait_ms / 1000, should_stay == 1)
+            case ["too-large", limiter, quota]:
+                raise _too_large(request, unquote(limiter), float(quota))
+            case ["reserved", limiter]:
+                raise _reserved_limit_error(request, unquote(limiter))
+            case ["deadlock", limiter]:
+                raise _deadlock(request, unquote(limiter))
+        raise _only_for_tasks(request, unquote(reply[1]))
 
     # Send false instead of null, because JSON null is truthy in Lua.
     needs = [
@@ -198,20 +196,13 @@ def poll_steps(process: str) -> Call[list[str]]:
     The reply lists their tickets (the IDs of their requests). Redis removes the tickets that it
     returns.
     """
-
-    def read(reply: list[bytes]) -> list[str]:
-        return [ticket.decode(errors="replace") for ticket in reply]
-
-    return Call("limits/poll_steps", LIMITS_SHARD, (process,), read)
+    return Call("limits/poll_steps", LIMITS_SHARD, (process,), list)
 
 
 def get_waiting_steps(task_id: str) -> Call[dict[str, LimitWait]]:
     """Reads a sample of a task's waiting steps. The reply maps step keys to their waits."""
 
     def read(reply: list[list[Any]]) -> dict[str, LimitWait]:
-        return {
-            key.decode(errors="replace"): LimitWait(position, read_limit_view(view))
-            for key, position, *view in reply
-        }
+        return {key: LimitWait(position, read_limit_view(view)) for key, position, *view in reply}
 
     return Call("limits/get_waiting_steps", LIMITS_SHARD, (task_id,), read)

@@ -30,7 +30,7 @@ from coordq.base import clock, tracing
 from coordq.base.handler_state import current_claims
 from coordq.base.masking import mask_texts
 from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
-from coordq.work.tasks.values.secret_arguments import current_secrets
+from coordq.work.tasks.claim_secrets import current_secrets
 
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
@@ -38,6 +38,10 @@ if TYPE_CHECKING:
 Format = Literal["text", "json"]
 TASK_LOGGER: Final = "coordq.task"
 """The name of the logger that reports ended tasks and failed attempts."""
+TEXT_MAX: Final = 32_000
+"""The most characters in the message or the traceback of an error that coordq logs."""
+LINE_MAX: Final = 2_000
+_REPORTING_LOGGERS: Final = ("coordq", "rq.worker")
 _LEVELS: Final = {"WARNING": "warning: ", "ERROR": "error: ", "CRITICAL": "error: "}
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", "span_id"))
@@ -100,24 +104,43 @@ def add_trace_fields(record: logging.LogRecord) -> bool:
 
 
 def mask_record(record: logging.LogRecord) -> bool:
-    """A logging filter that masks the running task's secrets, and always returns True."""
+    """A logging filter that masks the running task's secrets, and always returns True.
+
+    It also shortens the errors that coordq reports, which may quote a whole document.
+    """
     secrets = current_secrets() if current_claims.get() else ()
-    if not secrets:
+    is_report = (
+        str(record.name).startswith(_REPORTING_LOGGERS) and record.levelno >= logging.WARNING
+    )
+    if not secrets and not is_report:
         return True
+
+    def cleaned(text: str) -> str:
+        masked: str = mask_texts(text, secrets)
+        return _shortened(masked) if is_report else masked
+
     # Ignore a message that cannot be formatted. The logging handlers report that error later.
     with suppress(Exception):
         message = record.getMessage()
-        if (masked := mask_texts(message, secrets)) != message:
+        if (masked := cleaned(message)) != message:
             record.msg = masked
             record.args = ()
     if record.exc_info:
         trace = logging.Formatter().formatException(record.exc_info)
-        if (masked := mask_texts(trace, secrets)) != trace:
+        if (masked := cleaned(trace)) != trace:
             record.exc_text = masked
-            # Drop the exception object, so that no formatter can print it with its secrets
-            # unmasked.
+            # Drop the exception object, so that no formatter can print its original text.
             record.exc_info = None
     return True
+
+
+def _shortened(text: str) -> str:
+    """Cuts the long lines of a text above TEXT_MAX, and then its middle if that is not enough."""
+    if len(text) <= TEXT_MAX:
+        return text
+    text = "\n".join(line[:LINE_MAX] + "..." * (len(line) > LINE_MAX) for line in text.split("\n"))
+    half = TEXT_MAX // 2 - len("\n...\n")
+    return text if len(text) <= TEXT_MAX else f"{text[:half]}\n...\n{text[-half:]}"
 
 
 class _MaskingRecordFactory:
@@ -336,12 +359,9 @@ def log_together(logger: logging.Logger, records: Sequence[logging.LogRecord]) -
     more time than running a short task.
     """
     batch: dict[_DefaultHandler, list[logging.LogRecord]] = {}
-    token = _batch.set(batch)
-    try:
+    with _batch.set(batch):
         for record in records:
             logger.handle(record)
-    finally:
-        _batch.reset(token)
     for handler, collected in batch.items():
         handler.handle_together(collected)
 

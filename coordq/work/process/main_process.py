@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.process import exit_deadline
@@ -30,10 +30,7 @@ awaited_pids: Final[set[int]] = set()
 """The PIDs of children whose exit codes other code waits for. The orphan reaper skips them."""
 
 
-T = TypeVar("T")
-
-
-def run_main(main: Coroutine[Any, Any, T]) -> T:
+def run_main[T](main: Coroutine[Any, Any, T]) -> T:
     """Runs a process's main coroutine, and returns its result, which is usually the exit code."""
     if os.getpid() == 1:
         # Exit at once on SIGTERM, which PID 1 would otherwise ignore. `main` installs its own

@@ -21,18 +21,12 @@ def lead_own_group() -> None:
     """Makes this process the leader of a process group. Call it before any user code runs."""
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
-    _leave_job_control()
-    kill_group_at_exit()
-
-
-def _leave_job_control() -> None:
-    """Gives up the controlling terminal, which stays usable as stdin, stdout and stderr.
-
-    Otherwise the terminal would treat this process group as a background job, and stop the whole
-    group as soon as pdb or ffmpeg reads a key.
-    """
+    # Give up the controlling terminal, which stays usable as stdin, stdout and stderr. Otherwise
+    # the terminal would treat this process group as a background job, and stop the whole group as
+    # soon as pdb or ffmpeg reads a key.
     with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123
         fcntl.ioctl(terminal, termios.TIOCNOTTY)
+    kill_group_at_exit()
 
 
 def kill_group_at_exit() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from coordq.engine.call import Call
 from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable
@@ -18,8 +18,6 @@ LAST_CALL_S: Final = 1.0
 OUTAGE_PAUSE_S: Final = 0.25
 REFUSAL_PAUSE_S: Final = 1.0
 """The longest pause before a failed call is retried."""
-
-T = TypeVar("T")
 
 
 class OutageLog:
@@ -84,7 +82,7 @@ class RefusalBackoff:
         await asyncio.sleep(REFUSAL_PAUSE_S * random.uniform(0.5, 1.0))
 
 
-async def call_until_answered(
+async def call_until_answered[T](
     engine: AsyncEngine, call: Call[T], *, log: logging.Logger
 ) -> T | None:
     """Retries a call while Redis is unreachable. Logs any other error and returns None."""
@@ -98,7 +96,7 @@ async def call_until_answered(
             return None
 
 
-async def last_call(work: Awaitable[T], failure: str, *, log: logging.Logger) -> T | None:
+async def last_call[T](work: Awaitable[T], failure: str, *, log: logging.Logger) -> T | None:
     """Waits up to a second for a Redis call during shutdown. Logs `failure` if the call fails."""
     try:
         async with asyncio.timeout(LAST_CALL_S):

@@ -14,6 +14,7 @@ from coordq.base.json_fields import parse_object
 from coordq.base.terminal import printable
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError
 from coordq.work.process.logs import TASK_LOGGER
@@ -40,8 +41,8 @@ async def flush(engine: AsyncEngine) -> None:
         try:
             if not await engine.execute(shard, "EXISTS", key, losses_key):
                 continue
-            _write_losses(logger, await engine.execute(shard, "ZPOPMIN", losses_key, PAGE))
-            while page := await engine.execute(shard, "LPOP", key, PAGE):
+            _write_losses(logger, await engine.execute_text(shard, "ZPOPMIN", losses_key, PAGE))
+            while page := await engine.execute_text(shard, "LPOP", key, PAGE):
                 for text in page:
                     _write(logger, text)
         # Log at debug level only, because the heartbeat already reports Redis outages.
@@ -49,15 +50,13 @@ async def flush(engine: AsyncEngine) -> None:
             logger.debug("cannot read the script log of shard %d, will retry: %s", shard, error)
 
 
-def _write(logger: logging.Logger, text: bytes) -> None:
-    # Replace invalid bytes, because Lua may have cut the message in the middle of a UTF-8
-    # character.
-    entry = parse_object(text.decode(errors="replace"))
+def _write(logger: logging.Logger, text: str) -> None:
+    entry = parse_object(text)
     fields: dict[str, object] = {name: entry[name] for name in _FIELDS if name in entry}
     logger.error("%s", printable(str(entry.get("message", text))), extra=fields)
 
 
-def _write_losses(logger: logging.Logger, reply: list[bytes]) -> None:
-    for line, count in zip(reply[::2], reply[1::2], strict=True):
-        owner, _, what = line.decode(errors="replace").partition("\t")
+def _write_losses(logger: logging.Logger, reply: list[str]) -> None:
+    for line, count in chunks(reply, 2):
+        owner, _, what = line.partition("\t")
         logger.warning("%s", printable(f"{owner} has lost its {float(count):.0f} oldest {what}"))

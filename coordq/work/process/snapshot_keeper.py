@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, read_into
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.schema import how_to_set, read_info
 from coordq.engine.snapshots import read_policy, read_setting
@@ -44,12 +44,7 @@ class SnapshotTurn(NamedTuple):
 
 def take_turn(shard: int, skipped: set[str]) -> Call[SnapshotTurn]:
     """Returns the call that decides what to do, unless the server's run ID is in `skipped`."""
-
-    def read(reply: Any) -> SnapshotTurn:
-        action, run_id, is_first, is_lifted = reply
-        return SnapshotTurn(action.decode(), run_id.decode(), bool(is_first), bool(is_lifted))
-
-    return Call("engine/take_snapshot_turn", shard, tuple(skipped), read)
+    return Call("engine/take_snapshot_turn", shard, tuple(skipped), read_into(SnapshotTurn))
 
 
 def note_lifted(shard: int, run_id: str) -> Call[int]:

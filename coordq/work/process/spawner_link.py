@@ -73,7 +73,7 @@ class SpawnerLink:
                 os.write(self.fds[0], READY)
 
     def _on_readable(self) -> None:
-        liveness_fd, *_ = self.fds
+        liveness_fd, *output_fds = self.fds
         try:
             written = os.read(liveness_fd, READ_MAX)
         except BlockingIOError:
@@ -82,17 +82,13 @@ class SpawnerLink:
             written = b""
         if written:
             self.on_surplus(written.endswith(SURPLUS))
-        else:
-            self._on_end()
-
-    def _on_end(self) -> None:
-        liveness_fd, *output_fds = self.fds
-        loop = asyncio.get_running_loop()
-        loop.remove_reader(liveness_fd)
-        for fd in output_fds:
-            os.set_blocking(fd, False)
-            loop.add_reader(fd, self._drop_output, fd)
-        self.on_exit()
+        else:  # The spawner has exited.
+            loop = asyncio.get_running_loop()
+            loop.remove_reader(liveness_fd)
+            for fd in output_fds:
+                os.set_blocking(fd, False)
+                loop.add_reader(fd, self._drop_output, fd)
+            self.on_exit()
 
     def _drop_output(self, fd: int) -> None:
         """Discards this process's own output, so that `print` never blocks on a full pipe."""

@@ -10,12 +10,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import starmap
 from typing import Any, ClassVar, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, read_ms
 from coordq.engine import scripts
-from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.call import Argument, Call, NamedArguments, as_dict, named_call, read_into
 from coordq.errors import CoordqError
 from coordq.work.schedules.model import Schedule, read_schedule
 from coordq.work.schedules.occurrences import KeptOccurrences, due_occurrences
@@ -173,13 +174,6 @@ def set_schedule(
     An `expected_version` of 0 means that the schedule must not exist. The call returns the new
     version, or None if another client has changed the schedule first.
     """
-
-    def read(reply: Any) -> int | None:
-        if reply[0] != b"ok":
-            return None
-        _status, new_version = reply
-        return int(new_version)
-
     args: NamedArguments = {
         "name": schedule.name,
         "seen": expected_version,
@@ -190,7 +184,9 @@ def set_schedule(
         "seen_next": _ms_or_inf(expected_next_ms),
         "kept": " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
     }
-    return named_call("schedules/set", shard, args, read)
+    return named_call(
+        "schedules/set", shard, args, lambda reply: int(reply[1]) if reply[0] == "ok" else None
+    )
 
 
 def delete_schedule(shard: int, name: str) -> Call[bool]:
@@ -274,11 +270,11 @@ def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
     call = _fire_call(shard, occurrence, view, request)
 
     def read(reply: Any) -> FireResult:
-        if reply[0] == b"full":
+        if reply[0] == "full":
             raise queue_full_error(reply)
         return call.read(reply)
 
-    return Call(call.script, shard, call.args, read)
+    return call.with_reader(read)
 
 
 def with_full_queue(call: Call[FireResult]) -> Call[FireResult]:
@@ -311,12 +307,7 @@ def _fire_call(
         "on_full": view.schedule.options.get("on_full", "wait"),
         "groups": group,
     }
-    return named_call("schedules/fire", shard, args, _read_fire_result)
-
-
-def _read_fire_result(reply: Any) -> FireResult:
-    detail = reply[1].decode(errors="replace") if len(reply) > 1 else ""
-    return FireResult(reply[0].decode(), detail)
+    return named_call("schedules/fire", shard, args, read_into(FireResult))
 
 
 def _ms_or_inf(ms: int | None) -> int | str:
@@ -328,45 +319,39 @@ def _ms_or_inf(ms: int | None) -> int | str:
 
 def _read_page(reply: Any) -> SchedulePage:
     now, next_ms, *schedules = reply
-    return SchedulePage(
-        int(now), _ms(next_ms), tuple(_read_view(*schedule) for schedule in schedules)
-    )
+    return SchedulePage(int(now), _ms(next_ms), tuple(starmap(_read_view, schedules)))
 
 
-def _ms(score: bytes) -> int | None:
+def _ms(score: str) -> int | None:
     value = float(score)
     return int(value) if math.isfinite(value) else None
 
 
-def _read_view(
-    raw_name: bytes, score: bytes, flat_fields: list[bytes], states: bytes
-) -> ScheduleView:
-    name = raw_name.decode(errors="replace")
+def _read_view(name: str, score: str, flat_fields: list[str], states: str) -> ScheduleView:
     try:
-        pairs = zip(flat_fields[::2], flat_fields[1::2], strict=True)
-        fields = {field.decode(): value for field, value in pairs}
+        fields = as_dict(flat_fields)
         last = read_ms(fields.get("last", 0))
         return ScheduleView(
             schedule=read_schedule(name, fields["what"]),
             version=int(fields["version"]),
             next_ms=_ms(score),
             anchor_ms=read_ms(fields["anchor"]),
-            kept=_read_kept(fields.get("kept", b"")),
-            paused=fields["paused"] == b"1",
+            kept=_read_kept(fields.get("kept", "")),
+            paused=fields["paused"] == "1",
             added_ms=read_ms(fields["added"]),
             fired=count_or_zero(fields.get("fired")),
             skipped=count_or_zero(fields.get("skipped")),
             missed_occurrences=count_or_zero(fields.get("missed")),
             last_ms=last or None,
-            note=fields.get("note", b"").partition(b" ")[2].decode(),
-            blocked_by=fields.get("blocked_by", b"").decode(),
-            runs=tuple(_read_runs(fields.get("runs", b"").decode(), states.decode())),
+            note=fields.get("note", "").partition(" ")[2],
+            blocked_by=fields.get("blocked_by", ""),
+            runs=tuple(_read_runs(fields.get("runs", ""), states)),
         )
     except (*READ_ERRORS, CoordqError) as error:
         return _unreadable(name, error)
 
 
-def _read_kept(text: bytes) -> KeptOccurrences | None:
+def _read_kept(text: str) -> KeptOccurrences | None:
     times = [read_ms(word) for word in text.split()]
     if not times:
         return None

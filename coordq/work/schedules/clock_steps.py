@@ -11,7 +11,6 @@ from typing import Final
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import CLOCK
 from coordq.engine.data_loss import ClockStep
-from coordq.engine.schema import read_time
 from coordq.work.schedules import calls
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.occurrences import has_fixed_times, next_occurrence
@@ -27,7 +26,7 @@ async def replan(engine: AsyncEngine, shard: int, step: ClockStep) -> None:
     This is idempotent.
     """
     views = await list_on_shard(engine, shard)
-    now_ms = read_time(await engine.execute(shard, "TIME"))
+    now_ms = await engine.now_ms(shard)
     for view in views:
         if plan := new_plan(view, step, now_ms=now_ms):
             anchor_ms, next_ms = plan

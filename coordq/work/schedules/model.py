@@ -10,7 +10,7 @@ from typing import Any, Final
 from zlib import crc32
 from zoneinfo import ZoneInfo
 
-from coordq.base.durations import Duration, as_seconds, format_duration
+from coordq.base.durations import Duration, as_seconds, format_duration, looks_like_date
 from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
@@ -30,8 +30,8 @@ from coordq.work.tasks.options.model import (
 from coordq.work.tasks.options.spec import write_spec
 from coordq.work.tasks.options.table import NOT_IN_SCHEDULES
 from coordq.work.tasks.options.values import DURATION_MAX_S
-from coordq.work.tasks.values.payload import dump_args
-from coordq.work.tasks.values.secret_arguments import reveal
+from coordq.work.values.payload import dump_args
+from coordq.work.values.secret_arguments import reveal
 
 OVERLAP: Final = ("skip", "queue", "cancel-oldest")
 MISSED: Final = ("skip", "one", "all")
@@ -167,7 +167,7 @@ def make_schedule(
     return schedule
 
 
-def read_schedule(name: str, text: bytes) -> Schedule:
+def read_schedule(name: str, text: bytes | str) -> Schedule:
     """Parses the JSON written by `Schedule.to_text`. Raises ValueError for any other data."""
     stored = read_json(text)
     if not isinstance(stored, dict):
@@ -237,13 +237,14 @@ def _to_ms(field: str, value: object, *, least_s: float) -> int:
 def _time_to_ms(field: str, value: object, tz: str) -> int | None:
     if value is None:
         return None
+    is_digits = is_number(value, 0, _LATEST_TIME_S) and looks_like_date(value)
     if isinstance(value, datetime):
         try:
             aware = value if value.tzinfo else value.replace(tzinfo=time_zone(tz))
             value = aware.timestamp()
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             value = -1  # Rejected by the range check below.
-    if not is_number(value, 0, _LATEST_TIME_S):
+    if is_digits or not is_number(value, 0, _LATEST_TIME_S):
         raise _invalid(field, f"{field}={value!r:.60}: use a datetime, or seconds since 1970.")
     return round(value * 1000)
 

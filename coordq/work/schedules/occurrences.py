@@ -14,6 +14,7 @@ Times are milliseconds since 1970, except that names ending in `_s` are seconds.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator
@@ -69,6 +70,8 @@ _STEP_RULES: Final = {
 
 The number after a `/` may equal the period, as in `*/60`.
 """
+_TIME_ZONE: Final = re.compile(r"TZ=|^(\S+ ){5}(?!(?i:sun|mon|tue|wed|thu|fri|sat))[A-Za-z]{2}\S*$")
+"""Matches `CRON_TZ=Japan 5 0 * * *`, and a sixth field that is a word but not a day."""
 _DAYS_NOT_IN_EVERY_MONTH: Final = (30, 31)
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - what a clock shows, in any zone
 
@@ -84,6 +87,8 @@ def check_cron(text: object) -> str:
             text, f'give five fields, such as "0 9 * * mon-fri", {CRON_MAX} characters at most'
         )
     expression = " ".join(text.split())
+    if _TIME_ZONE.search(expression):
+        raise _bad_cron(text, 'give the time zone as an option, such as tz="Europe/Berlin"')
     if expression.startswith("@"):
         if expression.lower() not in ALIASES:
             raise _bad_cron(text, f"use one of {', '.join(ALIASES)}")
@@ -132,8 +137,11 @@ def _bad_field(text: object, expression: str, problem: str) -> InvalidInput:
     if field not in FIELDS:
         return _bad_cron(text, problem)
     part = expression.split()[list(FIELDS).index(field)]
-    if field == "day-of-month" and part.isdigit() and int(part) in _DAYS_NOT_IN_EVERY_MONTH:
+    if field == "day-of-month" and part.isdecimal() and int(part) in _DAYS_NOT_IN_EVERY_MONTH:
         return _bad_cron(text, f"no month that it names has a day {part}")
+    if field == "day-of-week" and "-sun" in part.lower():
+        ending_in_7 = part.lower().replace("-sun", "-7")
+        return _bad_cron(text, f"sun is day 0, so it cannot end a range: write {ending_in_7}")
     return _bad_cron(
         text,
         f"the {field} {part!r} is not possible: use {FIELDS[field]}; lists, ranges from low to "

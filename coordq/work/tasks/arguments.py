@@ -88,7 +88,7 @@ def claimant(name: object) -> str:
     Raises InvalidInput (invalid-name).
     """
     if not isinstance(name, str) or _CLAIMANT.match(name) is None:
-        rule = "use 1 to 200 of letters, digits, '_', '.', ':', '/' and '-'"
+        rule = "use 1 to 200 ASCII letters, digits, '_', '.', ':', '/' and '-'"
         raise invalid_name("claimant", name, f"{rule}, starting with a letter, digit or '_'")
     return name
 

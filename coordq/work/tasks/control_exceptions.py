@@ -16,7 +16,7 @@ from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.journal.model import Entry
+    from coordq.work.journal.model import Entry
 
 WAIT_MAX_S: Final = 366 * 86_400.0
 WAIT_MIN_MS: Final = 1

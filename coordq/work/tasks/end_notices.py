@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from coordq.work.values import secret_arguments
+
 HEADER: Final = "coordq-on-end"
 """The header that makes `on_end` hooks run for a task. Its value names the hooks' agent."""
 
@@ -25,3 +27,9 @@ def with_header(options: Mapping[str, Any], agent: str) -> dict[str, Any]:
 def without_header(headers: Mapping[str, str] | None) -> dict[str, str]:
     """Returns a task's headers without the internal header that triggers `on_end` hooks."""
     return {name: text for name, text in (headers or {}).items() if name != HEADER}
+
+
+def own_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns a task's headers without those that coordq adds for secrets and `on_end` hooks."""
+    added = (HEADER, secret_arguments.HEADER)
+    return {name: text for name, text in (headers or {}).items() if name not in added}

@@ -74,8 +74,9 @@ class HookedCall:
         return self.task.name, self.task.arguments, self.task.options
 
     def after(self, raw_handle: Any) -> None:
-        """Runs `after_enqueue`, except in a dry run, which stores nothing."""
-        if not self._has_run_after and not dry_run.current():
+        """Runs `after_enqueue`, except in a dry run or for a repeat, which store nothing."""
+        is_stored = not dry_run.current() and not raw_handle._is_repeat
+        if is_stored and not self._has_run_after:
             self._has_run_after = True
             self._name.function._after_enqueue(self.task, raw_handle)
 

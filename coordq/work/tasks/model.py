@@ -16,9 +16,9 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.engine.codes import FLAG, STATE
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
 from coordq.work.tasks.options.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 from coordq.work.tasks.record import StatusField, split_record, status_field, status_fields
+from coordq.work.values.blob_reference import BlobReference, inline_part, read_value
 
 
 class TaskState(StrEnum):
@@ -51,12 +51,6 @@ HELD: Final = "held"
 """The pseudo-state that lists and filters use for tasks with `Task.held` set."""
 RETRYING: Final = "retrying"
 """The pseudo-state that filters use for scheduled tasks that wait for a retry after an error."""
-HELD_RETRY_MAX_MS: Final = 3_600_000
-"""The longest delay before a held task is retried automatically.
-
-A due time further away than this is only a placeholder: the task is waiting for new code, and no
-due time is displayed. See lua/tasks/lib/hold.lua.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,8 +194,6 @@ def describe_failed_step(error: dict[str, Any]) -> str:
     """Returns a phrase such as "step 'draft', attempt 2 of 9", or "" if no step caused `error`."""
     if not error.get("step"):
         return ""
-    # Imported lazily, because a process that only enqueues does not need it.
-    from coordq.work.tasks.journal.model import step_name
 
     limit = f" of {error['max_attempts']}" if error.get("max_attempts") else ""
     return f"step {step_name(str(error['step']))!r}, attempt {error.get('attempt', 1)}{limit}"
@@ -288,3 +280,8 @@ def unrecognized_task(task_id: str, record: bytes) -> Task:
         },
         raw=record.decode(errors="replace"),
     )
+
+
+def step_name(step_id: str) -> str:
+    """Returns a step's display name: `draft` for its first occurrence, then `draft#2`."""
+    return step_id.replace("#1/", "/").removesuffix("#1")

@@ -13,6 +13,7 @@ from typing import Any, Final
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.json_fields import read_json
 from coordq.base.number_validation import is_number
+from coordq.base.untrusted_data import none_if_damaged
 from coordq.errors import InvalidInput
 
 MESSAGE_MAX: Final = 500
@@ -139,13 +140,10 @@ def _read_strings(value: object) -> tuple[str, ...]:
     return tuple(map(str, value)) if isinstance(value, list) else ()
 
 
+@none_if_damaged
 def parse_progress(text: bytes | None) -> Progress | None:
     """Parses the progress JSON stored in Redis. Returns None if it is missing or invalid."""
-    try:
-        facts = read_json(text or b"null")
-    except ValueError:
-        return None
-    return read_progress(facts) if isinstance(facts, dict) else None
+    return read_progress(read_json(text)) if text else None
 
 
 def _is_number(value: object) -> bool:

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.json_fields import dump_json, read_json
-from coordq.engine.codes import OPTION
+from coordq.engine.codes import FLOWS, OPTION
 from coordq.errors import InvalidArguments, TaskNotFound
 from coordq.work.tasks.model import BY_LETTER, TaskState
 from coordq.work.tasks.record import (
@@ -31,8 +31,6 @@ from coordq.work.tasks.record import (
 )
 from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, listed_ids, split_inputs
 
-FALLBACKS_MAX: Final = 100
-"""The maximum length of a chain of fallbacks to follow from one task."""
 _FALLBACK: Final = re.compile(rf" {OPTION.FALLBACK}=([0-9a-v]{{22}})(?: |\Z)".encode())
 
 Records = Mapping[str, bytes | None]
@@ -74,7 +72,7 @@ def resolve_outcomes(
     """
     outcomes: dict[str, ParentOutcome] = {}
     pending = {task_id: task_id for task_id in ids}
-    for _ in range(FALLBACKS_MAX):
+    for _ in range(FLOWS.FALLBACKS_MAX):
         if not pending:
             break
         records = yield set(pending.values())

@@ -189,7 +189,7 @@ def _masked(text: str) -> str:
     """Masks the running task's secrets. Call this before truncating, which could split a secret."""
     # Imported lazily, because a process that only enqueues loads this module but never masks.
     from coordq.base.masking import mask_texts
-    from coordq.work.tasks.values.secret_arguments import current_secrets
+    from coordq.work.tasks.claim_secrets import current_secrets
 
     return str(mask_texts(text, current_secrets()))
 

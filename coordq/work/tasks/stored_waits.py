@@ -9,8 +9,8 @@ from coordq.base.content_hash import digest
 from coordq.base.json_fields import dump_json
 
 if TYPE_CHECKING:
+    from coordq.work.journal.parsed import ParsedJournal
     from coordq.work.tasks.control_exceptions import Suspended
-    from coordq.work.tasks.journal.parsed import ParsedJournal
 
 PROPOSAL_MAX: Final = 256 * 1024
 """The maximum total size of one wait's approval proposals, in bytes of JSON."""

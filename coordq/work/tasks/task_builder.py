@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
@@ -13,8 +14,8 @@ from coordq.base.handler_state import current_claims
 from coordq.base.ids import Id, as_id, new_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
+from coordq.engine.codes import OPTION
 from coordq.errors import InvalidArguments, InvalidOption
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options.builtin_names import check_may_enqueue
@@ -27,7 +28,8 @@ from coordq.work.tasks.options.model import (
 )
 from coordq.work.tasks.options.spec import MessageChain
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import dump_args
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -106,16 +108,11 @@ class TaskBuilder:
         if task_id:
             task_id = as_id(task_id)
             check_given_id(task_id, template.spec, self.shards)
-            # Store a hash of the task's name and arguments. If the ID already exists, the hash
-            # tells Redis whether this is a retried call or a different task.
-            line = f"{template.spec_line} I={digest(name, read_json(text))}"
-            template = replace(template, spec_line=line)
-        else:
-            shard = shard_of_task(
-                template.spec, self.shards, near=near, may_be_ordered=template.may_be_ordered
-            )
-            task_id = new_id(shard)
-        return TaskRequest(task_id, template, text, reply_to)
+            return with_content_digest(TaskRequest(task_id, template, text, reply_to))
+        shard = shard_of_task(
+            template.spec, self.shards, near=near, may_be_ordered=template.may_be_ordered
+        )
+        return TaskRequest(new_id(shard), template, text, reply_to)
 
     def _inherit(self, template: TaskTemplate) -> TaskTemplate:
         """Adds the caller's trace context, budgets and message chain to a template.
@@ -135,13 +132,36 @@ class TaskBuilder:
         return result
 
 
+def with_content_digest(request: TaskRequest, *, is_provisional: bool = False) -> TaskRequest:
+    """Adds a hash of the task's name and arguments, for a request that may be repeated much later.
+
+    Redis then remembers the ID for a day longer than the task. If the ID already exists, the hash
+    tells Redis whether this is a retried call or a different task.
+
+    With `is_provisional`, Redis remembers the ID for a day from the enqueue, unless the caller
+    shortens that. A request that already has a hash is returned unchanged.
+    """
+    template = request.template
+    prefix = f" {OPTION.CONTENT_DIGEST}="
+    if prefix in template.spec_line:
+        return request
+    line = template.spec_line + prefix + digest(template.spec.name, read_json(request.args))
+    line += "+" if is_provisional else ""
+    return request._replace(template=replace(template, spec_line=line))
+
+
+def has_provisional_digest(request: TaskRequest) -> bool:
+    """Returns whether `with_content_digest` has added a provisional hash to a request."""
+    return bool(re.search(rf" {OPTION.CONTENT_DIGEST}=\w+\+", request.template.spec_line))
+
+
 def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate, bytes]:
     """Serializes arguments that contain a `SecretStr` or a lazy Django translation.
 
     Raises InvalidArguments if they contain any other object that is not JSON.
     """
-    from coordq.work.tasks.values.secret_arguments import reveal
-    from coordq.work.tasks.values.text_values import translate_lazy_texts
+    from coordq.work.values.secret_arguments import reveal
+    from coordq.work.values.text_values import translate_lazy_texts
 
     args, options = reveal(translate_lazy_texts(args), {"headers": template.spec.headers})
     text = dump_args(template.spec.name, args, VALUE_MAX)

@@ -110,7 +110,7 @@ def read(
         if exited:
             counts[FIELDS.index("running")] = 0
         if name in sums:
-            counts = list(map(add, sums[name], counts))
+            counts = list(map(add, sums[name], counts, strict=True))
         sums[name] = counts
     return sums
 

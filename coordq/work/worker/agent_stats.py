@@ -8,14 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordq.base.json_fields import JSONFields
-from coordq.base.number_validation import is_number
-from coordq.engine.call import Call, paged
+from coordq.base.untrusted_data import none_if_damaged, read_as
+from coordq.engine.call import Call, as_dict, paged
 from coordq.work.tasks.calls.agent_totals import NO_RUNS, AgentTotals, most_runs
-from coordq.work.tasks.queues.worker_info import (
-    AgentCounts,
-    WorkerInfo,
-    read_worker_info,
-)
+from coordq.work.tasks.queues.worker_info import AgentCounts, WorkerInfo, read_worker_info
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +62,8 @@ def get_worker_infos() -> Call[list[WorkerInfo]]:
     """Reads each worker's heartbeat info."""
 
     def read(reply: Any) -> list[WorkerInfo]:
-        _cursor, _now, _heartbeats, workers_and_infos, *_ = reply
-        by_worker = dict(zip(workers_and_infos[::2], workers_and_infos[1::2], strict=True))
-        return [read_worker_info(text) for text in by_worker.values()]
+        _cursor, _now, _heartbeats, infos, *_ = reply
+        return list(map(read_worker_info, as_dict(infos).values()))
 
     return paged("supervisor/get_members", 0, (), read)
 
@@ -120,13 +115,7 @@ def _summary(name: str, total: _Totals, stored: AgentTotals, recent: Any) -> Age
     # because the sum would count runs twice.
     live = total.counts
     runs = most_runs(stored, AgentTotals(live.succeeded, live.failed, live.worked_ms))
-    stats = None
-    if isinstance(recent, dict):
-        stats = RecentAgentStats(
-            ended_s=_number(recent.get("ended_s")) or 0.0,
-            success_percent=_number(recent.get("success_percent")),
-            mean_ms=_number(recent.get("mean_ms")),
-        )
+    stats = none_if_damaged(read_as)(RecentAgentStats, recent) if recent else None
     roles = tuple(sorted(total.roles))
     return AgentStats(name, roles, total.workers, live.running, **runs._asdict(), recent=stats)
 
@@ -148,7 +137,3 @@ def success_percent(succeeded: float, failed: float) -> float | None:
 def mean_ms(worked_ms: float, runs: float) -> float | None:
     """Returns the mean duration; None without runs."""
     return round(worked_ms / runs, 1) if runs else None
-
-
-def _number(value: Any) -> float | None:
-    return float(value) if is_number(value) else None

@@ -6,17 +6,15 @@ repeated shortly afterwards, in case the child's last request was still in fligh
 
 Each child has an *index*, from 0 to `processes` - 1. A replacement gets the index of its
 *predecessor*, which may still be draining. A child is also replaced if one of its runs is *stuck*,
-that is, cannot be stopped; see `child/main.py`.
+that is, cannot be stopped; see `child/containment/stuck_runs.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
 import signal
-import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
@@ -50,8 +48,8 @@ from coordq.work.worker.shared_claim_table import (
     CounterField,
     Histogram,
     SharedClaimTable,
-    anonymous_file,
 )
+from coordq.work.worker.suspect_turns import SuspectTurns
 
 STABLE_S: Final = 10.0
 """How long a child must live for its restart backoff to be reset."""
@@ -100,8 +98,8 @@ class ChildPoolTotals:
         self.messages_ended += claim_table.get(CounterField.MESSAGES_ENDED)
         self.held_ms += claim_table.get(CounterField.HELD_MS)
         self.worked_ms += claim_table.get(CounterField.WORKED_MS)
-        self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS)))
-        self.runs = list(map(add, self.runs, claim_table.histogram(Histogram.RUNS)))
+        self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS), strict=True))
+        self.runs = list(map(add, self.runs, claim_table.histogram(Histogram.RUNS), strict=True))
         agents = [agent.name for agent in child.agents]
         self.by_agent = agent_counters.read(claim_table, agents, exited=exited, plus=self.by_agent)
 
@@ -141,8 +139,7 @@ class ChildPool:
         """The most recent reason why a child could not start, or ""."""
         self._exited = ChildPoolTotals()
         """The total counters of all children that have exited."""
-        self._suspect_file = anonymous_file()
-        weakref.finalize(self, os.close, self._suspect_file)
+        self._suspect_turns = SuspectTurns(slots=self.settings.slots, tasks=self._background)
 
     # -- Starting child processes ------------------------------------------------------------------
 
@@ -177,7 +174,6 @@ class ChildPool:
         for shard, sent_at in enumerate(self._confirmed):
             claim_table.confirm(shard, sent_at)
         claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
-        claim_table.put(CounterField.SUSPECT_FILE, self._suspect_file)
         child = await self.spawn(
             self.settings,
             worker=self.worker,
@@ -216,9 +212,10 @@ class ChildPool:
         await asyncio.wait({listening})
         # Kill the subprocesses before the child's tasks are released to run again.
         await child.kill_subprocesses()
+        self._suspect_turns.forget(child.send)
         await self._on_child_exit(child, code)
 
-    async def _listen(self, child: ChildProcess) -> None:  # noqa: C901 - one case for each event
+    async def _listen(self, child: ChildProcess) -> None:
         async for message in child.messages():
             match message["event"]:
                 case "ready":
@@ -247,6 +244,7 @@ class ChildPool:
                     child.isolated_pids.discard(message["pid"])
                 case "call-after-exit":
                     child.calls_after_exit.append(load_call(message["call"]))
+            self._suspect_turns.handle(child.send, message)
             self.on_message(child, message)
 
     def _reserve_slots(self, index: int) -> None:
@@ -287,7 +285,7 @@ class ChildPool:
             child.send({"do": "end-stuck", "reason": reason})
         tasks = sum(len(report["stuck"]) for report in reports.values())
         messages = sum(report.get("stuck_messages", 0) for report in reports.values())
-        if max(tasks, messages) >= self.settings.concurrency * self.settings.processes:
+        if max(tasks, messages) >= self.settings.slots:
             reason = "no slot was left for the work that another handler waited for"
             for child in lingering:
                 if reports[child]["has_waits"]:
@@ -323,7 +321,10 @@ class ChildPool:
             _log.warning("%s %s: releasing %s", child.label, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects, ran_alone=runs == 1)
-            self._report_crash(child, how)
+            # Record the death of a child, unless it was killed for a timeout or a shutdown.
+            if child.blamed is None:
+                event = add_event(0, child.name, "child-crashed", how, is_crash=True)
+                self._background.start(self.call_until_answered(event))
         if child.slots_report:
             self._reserve_slots(child.index)
         if child.load_error:
@@ -332,12 +333,6 @@ class ChildPool:
         never_loaded = child.load_error and not self.ever_served
         if not child.replaced and not self.closing and not never_loaded:
             self._restarts.start(self._restart(child))
-
-    def _report_crash(self, child: ChildProcess, how: str) -> None:
-        """Records the death of a child, unless it was killed for a timeout or a shutdown."""
-        if child.blamed is None:
-            event = add_event(0, child.name, "child-crashed", how, is_crash=True)
-            self._background.start(self.call_until_answered(event))
 
     async def _end_timed_out(self, child: ChildProcess, *, ran_alone: bool) -> set[str]:
         """Stores outcomes for the timed-out tasks of a killed child. Returns their claim keys."""

@@ -118,8 +118,7 @@ class ChildProcess:
         inherited = (theirs.fileno(), claim_table.fd)
         module = MODULE if settings.rq is None else RQ_MODULE
         command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
-        descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_FILE))
-        child._process = start_process(command, descriptors, settings)
+        child._process = start_process(command, inherited, settings)
         theirs.close()
         child._ipc = IPCConnection(ours)
         child.send(start_command(settings, child.log_name))
@@ -292,7 +291,7 @@ async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
     awaited_pids.add(process.pid)
     try:
         await _wait_readable(os.pidfd_open(process.pid))
-    except (AttributeError, OSError):  # `pidfd_open` needs Linux 5.3 or later.
+    except AttributeError, OSError:  # `pidfd_open` needs Linux 5.3 or later.
         await _wait_in_thread(process)
     code = process.wait()
     awaited_pids.discard(process.pid)

@@ -76,14 +76,17 @@ class ClaimComparison:
         return missing
 
     async def _release_unknown(self, unknown: set[str]) -> None:
-        """Releases the claims that have stayed unknown for a lease, since a reply may be late."""
-        now = self._compared_at
+        """Releases the claims that have stayed unknown for a lease.
+
+        A reply may only be late. But a child starts no task whose reply took as long as a lease.
+        """
+        now = clock.monotonic()
         self._unknown_since = {member: self._unknown_since.get(member, now) for member in unknown}
-        overdue = [
-            member for member, since in self._unknown_since.items() if now - since >= self._lease_s
-        ]
+        lease_ago = self._compared_at - self._lease_s
+        overdue = [member for member, since in self._unknown_since.items() if since <= lease_ago]
         for page in chunks(overdue, SMALL_PAGE):
-            released = await self._engine.run(reclaim_expired(self._shard, unknown=page))
+            call = reclaim_expired(self._shard, limit=len(page), unknown=page)
+            released = await self._engine.run(call)
             if released.count:
                 claims = pluralize(released.count, "claim")
                 _log.warning("released %s that no child process had received", claims)

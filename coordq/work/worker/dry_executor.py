@@ -6,7 +6,6 @@ all other writes.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -15,17 +14,16 @@ from coordq.work.handlers.handler import HandlerTable
 from coordq.work.worker.child.backend.context_backend import ContextBackend
 from coordq.work.worker.child.backend.spending import SpendingRecorder
 from coordq.work.worker.child.running import outcomes
+from coordq.work.worker.child.running.endings import RunEndings
 from coordq.work.worker.child.running.executor import Executor
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
-    from coordq.work.handlers.context import ClientProvider
-    from coordq.work.handlers.context_protocols import SpawnRequest
-    from coordq.work.handlers.handler import Handler
+    from coordq.work.journal.model import Entry, WriteLabel
+    from coordq.work.journal.output.model import Chunk
+    from coordq.work.replay.context_protocols import ClientProvider, SpawnRequest
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.calls.finish import TaskOutcome
-    from coordq.work.tasks.journal.model import Entry, WriteLabel
-    from coordq.work.tasks.output.model import Chunk
     from coordq.work.worker.child.running.execution import Execution
 
 THREADS: Final = 10_000
@@ -33,6 +31,21 @@ THREADS: Final = 10_000
 
 It is very large so that hung handlers cannot exhaust the pool; the caller limits concurrency.
 """
+
+
+class _DryEndings(RunEndings):
+    """Logs nothing, and calls no outcome hooks."""
+
+    async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
+        run.mark_ended()
+        return outcomes.released(run.claim)
+
+    async def report_failure(
+        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
+    ) -> TaskOutcome:
+        if cause is not None and self._executor.on_failure is not None:
+            self._executor.on_failure(run.claim, outcome, cause)
+        return outcome
 
 
 class DryExecutor(Executor):
@@ -43,36 +56,14 @@ class DryExecutor(Executor):
     """
 
     _is_traced = False
+    _endings_type = _DryEndings
+    backend: _DryBackend
 
     def __init__(self, agents: Iterable[Agent], provider: ClientProvider) -> None:
         handlers = [handler for agent in agents for handler in agent.handlers.values()]
-        table = HandlerTable(map(in_this_process, handlers))
+        table = HandlerTable(handler.in_this_process() for handler in handlers)
         super().__init__(table, provider=provider, threads=THREADS)
-        self.backend = self._context_backend = _DryBackend(self)
-
-    async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
-        run.mark_ended()
-        return outcomes.released(run.claim)
-
-    async def _report_failure(
-        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
-    ) -> TaskOutcome:
-        if cause is not None and self.on_failure is not None:
-            self.on_failure(run.claim, outcome, cause)
-        return outcome
-
-
-def in_this_process(handler: Handler) -> Handler:
-    """Returns a version of the handler that runs in this process, without process isolation.
-
-    A dry replay needs this, because neither its ban on writes nor a test's mocks would apply in
-    another process.
-    """
-    if handler.isolation == "none":
-        return handler
-    local = copy.copy(handler)
-    local.isolation = "none"
-    return local
+        self.backend = _DryBackend(self)
 
 
 def _no_engine() -> NoReturn:

@@ -162,11 +162,17 @@ class Heartbeat:
             raise
         except (CoordqError, TimeoutError) as error:
             state.outage.failed(error)
+            self.engine.last_outage.note_renewal_error(error)
             return False
         state.outage.answered()
-        self._stop_cancelled(shard, reply.cancelled)
+        claims = self.child_pool.claims(shard) if reply.cancelled else {}
+        for member in reply.cancelled.intersection(claims):
+            child, claim = claims[member]
+            child.cancel(claim, "cancelled")
         self._check_claims(shard)
-        if state.has_expired_leases and not state.reclaiming:
+        if self.engine.last_outage.was_slow_within(self.settings.lease_s):
+            state.next_expiry_at = math.inf
+        elif state.has_expired_leases and not state.reclaiming:
             state.reclaiming.start(self._reclaim_expired(shard))
         return True
 
@@ -192,12 +198,6 @@ class Heartbeat:
         else:
             self._rejoin_fleet(shard)
         return reply
-
-    def _stop_cancelled(self, shard: int, cancelled: frozenset[str]) -> None:
-        claims = self.child_pool.claims(shard) if cancelled else {}
-        for member in cancelled.intersection(claims):
-            child, claim = claims[member]
-            child.cancel(claim, "cancelled")
 
     def _check_claims(self, shard: int) -> None:
         """Tells the children that the lease was renewed, or starts a comparison of the claims."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -35,7 +35,7 @@ _log: Final = logging.getLogger("coordq.worker")
 class _ShardPosition:
     """How far the worker has read the held tasks of one shard."""
 
-    after: bytes = b"0"
+    after: str = "0"
     """The sorted set score of the last held task that was read."""
     is_behind: bool = True
     """Whether the shard may have more held tasks to read."""
@@ -95,24 +95,20 @@ class HeldTasks:
         # Scan all held tasks again.
         if lost_writes_ms > position.lost_writes_ms:
             position.lost_writes_ms = lost_writes_ms
-            position.after = b"0"
+            position.after = "0"
         key = keys.held(keys.root(self.engine.namespace, shard))
         page = ("LIMIT", 0, PAGE, "WITHSCORES")
-        after = b"(" + position.after
-        reply = await self.engine.execute(shard, "ZRANGEBYSCORE", key, after, "+inf", *page)
-        ids = [task_id.decode(errors="replace") for task_id in reply[::2]]
+        after = f"({position.after}"
+        reply = await self.engine.execute_text(shard, "ZRANGEBYSCORE", key, after, "+inf", *page)
+        ids = reply[::2]
         if ids or position.offers:
-            served = await self._served(ids)
+            from coordq.work.explain.sentences import can_claim
+            from coordq.work.tasks.listing.search import read_specs
+
+            tasks = await read_specs(self.engine, ids)
+            served = [task.id for task in tasks.values() if can_claim(self.info, task)]
             offer = offer_held(shard, self.info.worker, self.info.release, self.started_ms, served)
             position.offers = await self.engine.run(offer)
         if ids:
-            position.after = b"%d" % float(reply[-1])
+            position.after = str(int(float(reply[-1])))
         position.is_behind = len(ids) == PAGE
-
-    async def _served(self, ids: Sequence[str]) -> list[str]:
-        """Returns the IDs of the given tasks that this worker can claim."""
-        from coordq.work.explain.sentences import can_claim
-        from coordq.work.tasks.listing.search import read_specs
-
-        tasks = await read_specs(self.engine, ids)
-        return [task.id for task in tasks.values() if can_claim(self.info, task)]

@@ -16,7 +16,7 @@ import socket
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, Literal, NotRequired, TypedDict, TypeVar, cast
+from typing import Any, Final, Literal, NotRequired, TypedDict, cast
 
 from coordq.base.background_tasks import wait_for_event
 from coordq.base.json_fields import read_json
@@ -100,6 +100,14 @@ class CheckCommand(TypedDict):
     round: int
 
 
+class TurnCommand(TypedDict):
+    """Record whether a suspect runs alone, start it if it waits, and reply `suspect-recorded`."""
+
+    do: Literal["turn"]
+    number: int
+    is_alone: bool
+
+
 class PlainCommand(TypedDict):
     """A command without arguments.
 
@@ -120,6 +128,7 @@ ParentCommand = (
     | ClockCommand
     | ReserveCommand
     | CheckCommand
+    | TurnCommand
     | PlainCommand
 )
 
@@ -239,6 +248,25 @@ class IdleEvent(TypedDict):
     started: int
 
 
+class SuspectEvent(TypedDict):
+    """A suspect waits for its turn. The child has given it a `number`."""
+
+    event: Literal["suspect"]
+    number: int
+    shared_crashes: int
+    started_ms: int | None
+    """When a task last started as a suspect, or 0. Messages have no such record."""
+    has_survived: bool
+    """Whether the task's previous run ended without a crash."""
+
+
+class TurnEvent(TypedDict):
+    """The reply to `turn`, or the news that a suspect no longer waits or runs."""
+
+    event: Literal["suspect-recorded", "suspect-ended"]
+    number: int
+
+
 class PlainEvent(TypedDict):
     """An event without details.
 
@@ -260,6 +288,8 @@ ChildEvent = (
     | SlotsEvent
     | CallAfterExitEvent
     | IdleEvent
+    | SuspectEvent
+    | TurnEvent
     | PlainEvent
 )
 
@@ -274,8 +304,6 @@ class ForkStatus(TypedDict, total=False):
 # -- Sending and receiving -------------------------------------------------------------------------
 
 Message = ParentCommand | ChildEvent | ForkStatus
-SentT = TypeVar("SentT", bound=Message)
-ReceivedT = TypeVar("ReceivedT", bound=Message)
 
 
 def parse(line: bytes) -> dict[str, Any] | None:
@@ -326,7 +354,7 @@ def send(sock: socket.socket, message: Message) -> None:
         sock.sendall(encode(message))
 
 
-class IPCConnection(Generic[SentT, ReceivedT]):
+class IPCConnection[SentT: Message, ReceivedT: Message]:
     """One end of the socket, on a running event loop.
 
     It does not use asyncio's transports, which discard unread data after any error. Sending to a

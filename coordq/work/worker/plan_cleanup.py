@@ -12,7 +12,7 @@ from typing import Any, Final
 from coordq.base.ids import is_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, as_text
 from coordq.engine.codes import NEEDED_AS, STATES
 from coordq.errors import CoordqError
 
@@ -39,10 +39,10 @@ async def delete_expired(engine: AsyncEngine, shard: int) -> None:
 
     until_ms = b""
     while True:
-        next_page = Call("plans/take_expired", shard, (until_ms,), list[Any])
+        next_page = Call("plans/take_expired", shard, (until_ms,), list[Any], raw=True)
         until_ms, expired = await engine.run(next_page)
         for name, plan_id, finished_at in expired:
-            if await forget_finished_drivers(engine, shard, name.decode(errors="replace")):
+            if await forget_finished_drivers(engine, shard, as_text(name)):
                 await engine.run(Call("plans/delete", shard, (name, plan_id, finished_at), bool))
         while await engine.run(free_plan_results(shard)):
             pass
@@ -58,7 +58,7 @@ async def forget_finished_drivers(engine: AsyncEngine, shard: int, plan: str) ->
     """
     key = keys.plan_drivers(keys.root(engine.namespace, shard), plan)
     while driver_id := await engine.execute(shard, "SRANDMEMBER", key):
-        if await _needs_plan(engine, driver_id.decode(errors="replace")):
+        if await _needs_plan(engine, as_text(driver_id)):
             return False
         await engine.execute(shard, "SREM", key, driver_id)
     return True

@@ -16,7 +16,7 @@ def resident_bytes(pid: int | str) -> int | None:
     """Returns the resident memory of a process; None if it is gone, or there is no /proc."""
     try:
         _total_pages, resident_pages, *_ = map(int, Path(f"/proc/{pid}/statm").read_bytes().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return resident_pages * os.sysconf("SC_PAGE_SIZE")
 

@@ -24,16 +24,17 @@ from coordq.engine.codes import FLAG
 from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable, TaskNotFound
 from coordq.work.handlers import default_client
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.replay.checkpoints import Checkpoints
-from coordq.work.handlers.replay.order.dry_replay import DryReplay
-from coordq.work.handlers.replay.run import DurableRun
+from coordq.work.journal.export import export_journal
+from coordq.work.journal.model import STOPPED, Entry, describe_call
+from coordq.work.journal.parsed import ParsedJournal
+from coordq.work.journal.saved_journal import SavedJournal, dump_value
+from coordq.work.replay.checkpoints import Checkpoints
+from coordq.work.replay.order.dry_replay import DryReplay
+from coordq.work.replay.run import DurableRun
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, can_serve
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.journal.export import export_journal
-from coordq.work.tasks.journal.model import STOPPED, Entry, describe_call
-from coordq.work.tasks.journal.parsed import ParsedJournal
-from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value
+from coordq.work.tasks.claim_secrets import secrets_of
 from coordq.work.tasks.listing.model import select
 from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.listing.sources import ScanRow
@@ -41,7 +42,6 @@ from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK, RESERVED
 from coordq.work.tasks.record import StatusField, status_field, status_fields
 from coordq.work.tasks.stored_error import message_of
-from coordq.work.tasks.values.secret_arguments import secrets_of
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.child.running.result_validation import is_validation
 from coordq.work.worker.child.running.stop_reasons import LOST
@@ -275,7 +275,7 @@ async def _check_task(
     """Checks one task. Returns None if it has ended in the meantime or has nothing to replay."""
     try:
         journal = await export_journal(engine, row.id)
-    except (RedisUnreachable, RedisAccessDenied):
+    except RedisUnreachable, RedisAccessDenied:
         raise
     except CoordqError as error:
         if isinstance(error, TaskNotFound) and error.facts.get("id") == row.id:

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.number_validation import check_range
+from coordq.engine.codes import CRASHES
 from coordq.errors import InvalidOption
-from coordq.work.tasks.options.spec import MAX_CRASHES
+from coordq.work.process.settings import option
 
 ATTEMPTS_MAX: Final = 100
 
@@ -18,24 +19,40 @@ class RQSettings:
 
     queues: tuple[str, ...]
     """The RQ queue names, in order of priority."""
-    fair: bool = False
-    """Whether to serve the queues round-robin instead of by priority."""
-    attempts: int = MAX_CRASHES
-    """The maximum number of times a job is started if its process or worker keeps dying."""
-    serializer: str = ""
-    """`json`, `pickle` or a dotted path. Nothing is unpickled unless the serializer is pickle."""
-    job_class: str = ""
-    queue_class: str = ""
-    worker_class: str = ""
-    exception_handlers: tuple[str, ...] = ()
-    preload: tuple[str, ...] = ()
-    """Modules that are imported once, before the first job."""
-    result_ttl_s: int = 500
-    """How long results are kept if a job sets no `result_ttl`. -1 means forever."""
-    django: str = ""
-    """The Django project's settings module. It must match DJANGO_SETTINGS_MODULE."""
-    flask: str = ""
-    """A Flask application, as for `flask --app`."""
+    django: str = option(
+        "--django SETTINGS",
+        "Set up this django-rq project. Default: DJANGO_SETTINGS_MODULE.",
+        default="",
+    )
+    """It must match DJANGO_SETTINGS_MODULE."""
+    flask: str = option(
+        "--flask APP", "Run jobs in this Flask-RQ application. Default: FLASK_APP.", default=""
+    )
+    preload: tuple[str, ...] = option(
+        "--preload MODULE", "Import this module once, before the first job.", default=()
+    )
+    fair: bool = option("--fair", "Take from the queues in turn (round robin).", default=False)
+    attempts: int = option(
+        "--attempts N", "Start a job at most N times if it is killed.", default=CRASHES.MAX
+    )
+    serializer: str = option(
+        "--serializer -S PATH", "json, or a dotted path. Default: pickle.", default=""
+    )
+    """Nothing is unpickled unless the serializer is pickle."""
+    exception_handlers: tuple[str, ...] = option(
+        "--exception-handler PATH", "A function that is called when a job fails.", default=()
+    )
+    job_class: str = option("--job-class -j PATH", "A subclass of RQ's Job.", default="")
+    queue_class: str = option("--queue-class PATH", "A subclass of RQ's Queue.", default="")
+    worker_class: str = option(
+        "--worker-class -w PATH", "Such as rq.SimpleWorker, which does not fork.", default=""
+    )
+    result_ttl_s: int = option(
+        "--result-ttl SECONDS",
+        "How long results are kept if a job sets no result_ttl.",
+        default=500,
+    )
+    """-1 means forever."""
 
     def check(self) -> None:
         """Raises InvalidOption for invalid settings."""

@@ -70,12 +70,8 @@ def declare_schedules(
     def read(reply: Any) -> LiveDeclarations:
         own_started_ms, revision, workers, lists = reply
         oldest_first = sorted(lists, key=lambda entry: entry[2])
-        declarers = {
-            name: declarer.decode(errors="replace")
-            for listed, declarer, _ in oldest_first
-            for name in listed.decode(errors="replace").split()
-        }
-        return LiveDeclarations(own_started_ms, revision.decode(), workers, declarers)
+        declarers = {name: worker for listed, worker, _ in oldest_first for name in listed.split()}
+        return LiveDeclarations(own_started_ms, revision, workers, declarers)
 
     text = " ".join(sorted(names))
     args = (worker, text, short_hash(text.encode()), started_ms)
@@ -213,7 +209,7 @@ class ScheduleRegistrar:
             # the code, because the first check after loading skips this branch.
             if not stored.declared_by or stored.to_text() == text:
                 return
-        schedule = read_schedule(name, text.encode())
+        schedule = read_schedule(name, text)
         view = await operations.add(engine, schedule, paused=was_paused, may_replace=True)
         _log.info("schedule %s is %s", name, view.change)
 

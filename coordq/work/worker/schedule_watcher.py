@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from coordq.base import features
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, read_into
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError, RedisUnreachable
@@ -55,11 +55,7 @@ class WatchTurn(NamedTuple):
 
 def take_turn(shard: int, worker: str, *, turn_ms: int = TURN_MS) -> Call[WatchTurn]:
     """Acquires or renews the lease to fire a shard's schedules, unless another worker holds it."""
-
-    def read(reply: list[int]) -> WatchTurn:
-        return WatchTurn(is_mine=reply[0] == 1, workers=reply[1])
-
-    return Call("schedules/take_turn", shard, (worker, turn_ms), read)
+    return Call("schedules/take_turn", shard, (worker, turn_ms), read_into(WatchTurn))
 
 
 class ScheduleWatcher:

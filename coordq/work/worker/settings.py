@@ -1,4 +1,9 @@
-"""The settings of a worker. Pass them to `run_until_stopped` to run the worker."""
+"""The settings of a worker. Pass them to `run_until_stopped` to run the worker.
+
+The fields of `WorkerSettings` are the one table of a worker's options. The command, `run_worker`
+and fleet files are derived from it. `work/process/settings.py` explains the columns, and has the
+rows that a supervisor has too.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +11,19 @@ import dataclasses
 import os
 import re
 import socket
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
+from coordq.work.process.settings import DAY_S, ProcessSettings, Seconds, option
 from coordq.work.worker.rq_settings import RQSettings
 
-PROCESSES_MAX: Final = 256
 CONCURRENCY_MAX: Final = 4096
-CACHED_RUNS_MAX: Final = 10_000
 LEASE_BEATS: Final = 5
+LEASE_BEATS_MIN: Final = 3
+"""The shortest lease in heartbeat intervals, so that one lost heartbeat does not let it expire."""
 RELEASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@+:/-]{0,63}\Z")
 CLAIMANTS: Final = "abc"
 """One letter for each of a child's three claiming loops, which gives each loop a distinct name.
@@ -30,89 +36,130 @@ WeightedQueues = tuple[tuple[str, int | None], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerSettings:
-    """All settings of one worker. Times are seconds unless the name says otherwise."""
+class WorkerSettings(ProcessSettings):
+    """All settings of one worker."""
 
     targets: tuple[str, ...]
     """Files, folders or modules that the children load, each with an optional `:object`."""
-    url: str | None = None
-    """The address of Redis; None for COORDQ_URL or the embedded server."""
-    namespace: str | None = None
-    consensus: str | None = None
-    """The address of the consensus store; None for COORDQ_CONSENSUS."""
-    processes: int = 1
-    """The number of child processes."""
-    concurrency: int = 16
-    """The number of tasks that each child runs at once. Use 1 or 2 for CPU-bound handlers."""
-    threads: int = 0
-    """Each child's threads for sync handlers, and more for `to_thread`. 0 means `concurrency`."""
-    max_cached_runs: int = 200
-    """How many waiting runs a child keeps in memory; with 0, each wait is followed by a replay."""
-    queues: WeightedQueues = ()
-    """The queues to serve, with optional weights.
+    concurrency: int = option(
+        "--concurrency -c",
+        "Tasks that a child process runs at once.",
+        default=16,
+        range=(1, CONCURRENCY_MAX),
+        key="concurrency",
+    )
+    processes: int = option(
+        "--processes -p", "Number of child processes.", default=1, range=(1, 256), key="processes"
+    )
+    threads: int = option(
+        "--threads",
+        "Threads for blocking code. Default: --concurrency.",
+        default=0,
+        range=(0, CONCURRENCY_MAX),
+        key="threads",
+    )
+    """Each child has this many for sync handlers, and more for `to_thread`."""
+    max_cached_runs: int = option(
+        "--max-cached-runs N",
+        "Waiting tasks that a child process keeps in memory, so that they need no replay.",
+        default=200,
+        range=(0, 10_000),
+        key="max_cached_runs",
+    )
+    queues: WeightedQueues = option(
+        "--queues -q",
+        "Queues in strict order (a,b), or with weights (a:3,b:1). By default, all queues that the "
+        "targets use take turns.",
+        default=(),
+        key="queues",
+    )
+    """With equal weights, the queues take turns. With different weights, the order is random.
 
-    - Without weights, the queues are served in strict priority order.
-    - With equal weights, the queues take turns.
-    - With different weights, the order is random. For example, a queue with weight 3 comes first
-      three times as often as a queue with weight 1. A missing weight is 1.
-
-    If no queues are given, `default` and the tasks' declared queues take turns.
+    For example, a queue with weight 3 comes first three times as often as a queue with weight 1. A
+    missing weight is 1.
     """
-    name: str = ""
-    """The worker's name, to which a unique suffix is added. If empty, the host name is used."""
-    zone: str = ""
-    """The worker's failure domain, such as a host, rack or site."""
-    labels: dict[str, str] = field(default_factory=dict)
-    beat_s: float = 2.0
-    lease_s: float = 0.0
-    """The lease duration in seconds, at least `3 * beat_s`. 0 selects `5 * beat_s`."""
-    burst: bool = False
-    """Exit when nothing is ready, due or running. Tasks that are scheduled for later or suspended
-    are left to the next worker."""
-    reload: bool = False
-    """Replace the children when a source file of the targets changes."""
-    preload: bool = False
-    """Whether to import the application once, and then fork children and isolated tasks."""
+    labels: dict[str, str] = option("--label", "Metadata shown in lists.", default={}, key="labels")
+    beat_s: Seconds = option(
+        "--heartbeat-interval",
+        "Time between heartbeats.",
+        default=2.0,
+        range=(0.05, 3600),
+        key="heartbeat_interval",
+    )
+    lease_s: Seconds = option(
+        "--lease",
+        "Other workers take over a worker's tasks after this time without a heartbeat. Default: "
+        f"{LEASE_BEATS} heartbeat intervals.",
+        default=0.0,
+        range=(0.15, DAY_S),
+        key="lease",
+    )
+    burst: bool = option("--burst -b", "Exit when no task is ready or running.", default=False)
+    """Tasks that are scheduled for later or suspended are left to the next worker."""
+    reload: bool = option(
+        "--reload", "Restart the child processes when a file changes.", default=False
+    )
+    preload: bool = option(
+        "--preload",
+        "Import the application once, and fork new processes from it.",
+        default=False,
+        key="preload",
+    )
+    max_tasks: int = option(
+        "--max-tasks-per-child N",
+        "Restart a child process after N tasks.",
+        default=0,
+        range=(0, 2**53),
+        key="limits.max_tasks_per_child",
+    )
+    """0 means no limit."""
+    max_rss_mb: float = option(
+        "--max-rss MB",
+        "Restart a child process above this memory.",
+        default=0.0,
+        range=(0, 2**53),
+        key="limits.max_rss",
+    )
+    """In MiB. 0 means no limit."""
+    drain_timeout_s: Seconds = option(
+        "--drain-timeout",
+        "How long to wait for running tasks after SIGTERM.",
+        default=30.0,
+        range=(0, DAY_S),
+        key="limits.drain_timeout",
+    )
+    stall_after_s: Seconds = option(
+        "--stall-after",
+        "Report a child process whose event loop is blocked for this time.",
+        default=10.0,
+        range=(0.5, DAY_S),
+        key="stall.after",
+    )
+    stall_policy: Literal["report", "kill"] = option(
+        "--stall-policy",
+        "kill: also kill a child process that is blocked for twice --stall-after.",
+        default="report",
+        key="stall.policy",
+    )
+    log_tasks: bool = option(
+        "--log-tasks/--no-log-tasks",
+        "Log a line for each task that ends. Default: on.",
+        default=True,
+    )
+    """Failures are always logged."""
+    release: str = option(
+        "--release NAME",
+        "The version of your code, for the history and its charts. Default: a hash of the code.",
+        default="",
+        click={"envvar": "COORDQ_RELEASE"},
+    )
     may_restart: bool = True
     """Whether the worker is expected to restart after it exits. Workers in tests set it to False.
 
     If True, tasks and messages that only this code version can handle wait a while for the restart.
     """
-    max_tasks: int = 0
-    """Replace a child after it has started this many tasks. 0 means no limit."""
-    max_rss_mb: float = 0.0
-    """Replace a child that uses more than this many MiB of memory. 0 means no limit."""
-    drain_timeout_s: float = 30.0
-    """How long running tasks may continue after the first TERM."""
-    gossip: str = ""
-    """The HOST:PORT to gossip on.
-
-    The port may be 0 or a range FIRST-LAST. Empty disables gossip.
-    """
-    gossip_advertise: str = ""
-    """The HOST or HOST:PORT that other gossip members should use, if it differs from `gossip`."""
-    gossip_seeds: str = ""
-    """Gossip members to join besides those listed in Redis, such as `a:7946,b:7946`.
-
-    If empty, COORDQ_GOSSIP is used.
-    """
-    health_port: int | None = None
-    """Serve /healthz, /readyz and /metrics on this port; 0 for any free one, None for no server."""
-    health_host: str = "127.0.0.1"
-    stall_after_s: float = 10.0
-    """How long a child's event loop may be blocked before the child is reported as stalled."""
-    stall_policy: Literal["report", "kill"] = "report"
-    """With "kill", a child is killed once its loop has been blocked for twice `stall_after_s`."""
-    log_format: Literal["text", "json"] = "text"
-    log_level: str = "info"
-    log_tasks: bool = True
-    """Whether to log each task that succeeds or is cancelled. Failures are always logged."""
-    release: str = ""
-    """The name of the application's release. If empty, a hash of its code is used."""
     program: str = "coordq"
     """The program name in commands that the worker suggests, such as `manage.py coordq`."""
-    spawner_fds: tuple[int, ...] = ()
-    """The pipes to the spawner that started this worker, if any. See `spawner_link.py`."""
     rq: RQSettings | None = None
     """If set, each child runs RQ jobs, one at a time, instead of loading `targets`."""
 
@@ -122,30 +169,6 @@ class WorkerSettings:
 
     def check(self, *, needs_targets: bool = True) -> None:
         """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
-        self._check_what_it_runs(needs_targets=needs_targets)
-        check_range("processes", self.processes, 1, PROCESSES_MAX)
-        check_range("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
-        check_range("threads", self.threads, 0, CONCURRENCY_MAX)
-        check_range("max_cached_runs", self.max_cached_runs, 0, CACHED_RUNS_MAX)
-        check_range("beat_s", self.beat_s, 0.05, 3600)
-        check_range("lease_s", self.lease_s, self.beat_s * 3, 86_400)
-        check_range("drain_timeout_s", self.drain_timeout_s, 0, 86_400)
-        check_range("stall_after_s", self.stall_after_s, 0.5, 86_400)
-        check_range("max_tasks", self.max_tasks, 0, 2**53)
-        check_range("max_rss_mb", self.max_rss_mb, 0, 2**53)
-        for queue, weight in self.queues:
-            check_name("queue", queue)
-            if weight is not None:
-                check_range(f"the weight of {queue}", weight, 1, 1000)
-        if self.zone:
-            check_name("zone", self.zone)
-        _check_release(self.release)
-        if self.name:
-            check_name("worker", self.name)
-            if ":" in self.name:
-                raise InvalidOption(f"Remove ':' from worker name {self.name!r}.", option="name")
-
-    def _check_what_it_runs(self, *, needs_targets: bool) -> None:
         if self.rq is not None:
             self.rq.check()
             if self.preload:
@@ -158,6 +181,25 @@ class WorkerSettings:
             raise InvalidOption(
                 "Nothing to run: name a file, a folder or a module.", option="targets"
             )
+        self.check_options("worker")
+        check_range("lease_s", self.lease_s, self.beat_s * LEASE_BEATS_MIN, DAY_S)
+        for queue, weight in self.queues:
+            check_name("queue", queue)
+            if weight is not None:
+                check_range(f"the weight of {queue}", weight, 1, 1000)
+        if self.release and not RELEASE.match(self.release):
+            raise InvalidOption(
+                f"{self.release!r:.80} cannot be the name of a release: use up to 64 letters, "
+                "digits and any of _.@+:/-, beginning with a letter or digit.",
+                option="release",
+            )
+        if ":" in self.name:
+            raise InvalidOption(f"Remove ':' from worker name {self.name!r}.", option="name")
+
+    @property
+    def slots(self) -> int:
+        """How many tasks all children run at once."""
+        return self.concurrency * self.processes
 
     @property
     def pool_size(self) -> int:
@@ -195,15 +237,6 @@ class WorkerSettings:
         tuples = {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
         rq = RQSettings.from_dict(fields["rq"]) if fields.get("rq") else None
         return cls(**{**fields, **tuples, "queues": queues, "rq": rq})
-
-
-def _check_release(name: str) -> None:
-    if name and not RELEASE.match(name):
-        raise InvalidOption(
-            f"{name!r:.80} cannot be the name of a release: use up to 64 letters, digits and any "
-            "of _.@+:/-, beginning with a letter or digit.",
-            option="release",
-        )
 
 
 def format_queues(queues: WeightedQueues) -> str:

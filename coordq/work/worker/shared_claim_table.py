@@ -69,7 +69,7 @@ _EMPTY: Final = bytes(ROW_SIZE)
 class CounterField(IntEnum):
     """The indexes of the 64-bit fields in the claim table's header.
 
-    The parent writes MAGIC, ROWS, SHARDS, CONSUMER and SUSPECT_FILE, and the child the others.
+    The parent writes MAGIC, ROWS, SHARDS and CONSUMER, and the child the others.
     """
 
     MAGIC = 0
@@ -104,9 +104,7 @@ class CounterField(IntEnum):
     """
     PROCESS_GROUP = 13
     """The process group of a running RQ job, which must not outlive the child; 0 for none."""
-    SUSPECT_FILE = 14
-    """The descriptor of the file for `SuspectTurns`."""
-    MESSAGES_ENDED = 15
+    MESSAGES_ENDED = 14
     """The number of listener runs that have ended, with any outcome."""
 
 
@@ -174,7 +172,11 @@ class SharedClaimTable:
     @classmethod
     def create(cls, *, rows: int, shards: int) -> SharedClaimTable:
         """Creates a table. The child opens it by its `fd`."""
-        fd = anonymous_file()
+        if hasattr(os, "memfd_create"):
+            fd = os.memfd_create("coordq-claims")
+        else:
+            with tempfile.TemporaryFile() as file:
+                fd = os.dup(file.fileno())
         os.ftruncate(fd, _rows_at(shards) + rows * ROW_SIZE)
         os.pwrite(fd, struct.pack("=QQQ", _MAGIC, rows, shards), 0)
         return cls(fd)
@@ -300,11 +302,3 @@ def _rows_at(shards: int) -> int:
     """Returns the first row's offset: the header size, rounded up to a multiple of ROW_SIZE."""
     words = _HEAD_WORDS + 2 * shards
     return math.ceil(words * _WORD_BYTES / ROW_SIZE) * ROW_SIZE
-
-
-def anonymous_file() -> int:
-    """Creates a file that exists only as a descriptor."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("coordq-claims")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 from coordq.base import clock
@@ -37,6 +38,7 @@ OnStall = Callable[[ChildProcess, float], None]
 """Called with the child and for how many seconds its loop has been blocked."""
 
 
+@dataclass(eq=False, repr=False)
 class StallDetector:
     """Reports or kills children whose event loop has stopped running.
 
@@ -44,48 +46,40 @@ class StallDetector:
         silent_s: Returns for how long Redis has not answered the heartbeats.
     """
 
-    def __init__(
-        self,
-        settings: WorkerSettings,
-        *,
-        child_pool: ChildPool,
-        on_stall: OnStall,
-        silent_s: Callable[[], float],
-    ) -> None:
-        self._silent_s = silent_s
-        self._outage_until = 0.0
-        """Until when a child may still be waiting for Redis, in monotonic seconds."""
-        self._settings = settings
-        self._child_pool = child_pool
-        self._on_stall = on_stall
-        self._period_s = min(CHECK_MAX_S, max(CHECK_MIN_S, settings.stall_after_s / 4))
+    settings: WorkerSettings
+    child_pool: ChildPool
+    on_stall: OnStall
+    silent_s: Callable[[], float]
+    _outage_until: float = field(default=0.0, init=False)
+    """Until when a child may still be waiting for Redis, in monotonic seconds."""
 
     async def run(self) -> None:
         """Checks all children periodically, until cancelled."""
+        period_s = min(CHECK_MAX_S, max(CHECK_MIN_S, self.settings.stall_after_s / 4))
         last = clock.monotonic()
         while True:
-            await asyncio.sleep(self._period_s)
+            await asyncio.sleep(period_s)
             now = clock.monotonic()
-            if self._silent_s() > self._settings.beat_s + CHECK_MAX_S:
+            if self.silent_s() > self.settings.beat_s + CHECK_MAX_S:
                 self._outage_until = now + REPLY_TIMEOUT_S
             # Skip the check after this process was itself suspended, since every child would look
             # stalled.
-            if now - last < self._period_s + CHECK_MAX_S:
-                for child in list(self._child_pool.children):
+            if now - last < period_s + CHECK_MAX_S:
+                for child in list(self.child_pool.children):
                     if child.phase in {ChildPhase.SERVING, ChildPhase.DRAINING}:
                         self._check(child)
             last = now
 
     def _check(self, child: ChildProcess) -> None:
         age_s = child.tick_age_s()
-        limit_s = self._settings.stall_after_s
+        limit_s = self.settings.stall_after_s
         if child.stalled and age_s < limit_s:
             child.stalled = False
             _log.info("%s runs again", child.label)
         elif not child.stalled and age_s > limit_s:
             child.stalled = True
             self._report(child, age_s)
-        is_killed_by_policy = age_s > limit_s * 2 and self._settings.stall_policy == "kill"
+        is_killed_by_policy = age_s > limit_s * 2 and self.settings.stall_policy == "kill"
         if is_killed_by_policy or self._holds_up_shutdown(child):
             _kill(child, "its loop is blocked")
         elif age_s > BLOCKED_S and clock.monotonic() > self._outage_until:
@@ -95,8 +89,8 @@ class StallDetector:
         # A child needs its event loop to shut down, so a blocked loop delays the shutdown. There
         # are two exceptions: a child that runs RQ jobs has no event loop, and a child that has
         # announced its exit has only its shutdown hooks left to run.
-        needs_loop = self._settings.rq is None and not child.exit_announced
-        return child.stalled and needs_loop and self._child_pool.is_shutting_down
+        needs_loop = self.settings.rq is None and not child.exit_announced
+        return child.stalled and needs_loop and self.child_pool.is_shutting_down
 
     def _report(self, child: ChildProcess, age_s: float) -> None:
         tasks = [claim.task_id for claim in child.claims()]
@@ -105,7 +99,7 @@ class StallDetector:
         _log.warning(
             "%s is stalled: its loop has been blocked for %s; it holds %s", child.label, age, held
         )
-        self._on_stall(child, age_s)
+        self.on_stall(child, age_s)
 
     def _kill_if_overdue(self, child: ChildProcess) -> None:
         """Kills a blocked child if one of its tasks or listeners is past its timeout."""

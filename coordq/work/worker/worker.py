@@ -21,6 +21,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.settings import export as export_setting
 from coordq.base.settings import get as get_setting
+from coordq.base.settings import set_given_url
 from coordq.base.wording import closest, pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
@@ -28,6 +29,7 @@ from coordq.engine.durability import skip_replica_wait
 from coordq.engine.redis_url import DEFAULT_NAMESPACE
 from coordq.engine.tick import open_tick_engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
+from coordq.work.journal.workspaces.services import sweep_workspaces
 from coordq.work.process import logs, redis_monitor, script_log
 from coordq.work.process.gossip import GossipStatus, process_gossip
 from coordq.work.process.main_process import run_main
@@ -42,10 +44,9 @@ from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.queues.worker_info import WorkerInfo
-from coordq.work.tasks.workspaces.services import sweep_workspaces
 from coordq.work.worker import (
     agent_counters,
-    flow_cleanup,
+    cleanup,
     open_files,
     plan_cleanup,
     reload,
@@ -236,12 +237,15 @@ class Worker:
         if has_store(self._engine.address):
             self._loops.keep_running(self._sweep_blobs)
         self._loops.keep_running(sweep_workspaces)
-        self._loops.keep_running(partial(flow_cleanup.run, self._engine))
+        self._loops.keep_running(partial(cleanup.run, self._engine))
         self._loops.keep_running(partial(plan_cleanup.run, self._engine))
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
-        self._watch_schedules()
+        if self._fires_schedules and not settings.burst:
+            watcher = ScheduleWatcher(self._engine, self._name)
+            for shard in range(self._engine.shards):
+                self._loops.keep_running(partial(watcher.run, shard))
         self._loops.start(self._totals.run(settings.beat_s))
         detector = StallDetector(
             settings,
@@ -260,12 +264,6 @@ class Worker:
         self._heartbeat.beat_now()
         for child in self._child_pool.children:
             child.send({"do": "clock", "offset_ms": offset_ms})
-
-    def _watch_schedules(self) -> None:
-        if self._fires_schedules and not self._settings.burst:
-            watcher = ScheduleWatcher(self._engine, self._name)
-            for shard in range(self._engine.shards):
-                self._loops.keep_running(partial(watcher.run, shard))
 
     async def _sweep_blobs(self) -> None:
         """Periodically deletes the blobs of tasks that no longer exist."""
@@ -387,22 +385,18 @@ class Worker:
         if self._is_surplus and not pool.children:
             self._shutdown.advance(ShutdownStage.DRAINING, "no longer needed")
         if self._shutdown.stage is ShutdownStage.RUNNING and not pool.ever_served and pool.failure:
-            self._on_failed_start()
+            if self.next_settings is not None:
+                if not pool.children:
+                    reason = "switching to the Redis and namespace that the application sets"
+                    self._shutdown.advance(ShutdownStage.STOPPING, reason)
+            # Stop the worker, because its children cannot start. With --reload it normally keeps
+            # running instead, because the next edit may fix the code.
+            elif not self._settings.reload or self._has_url_conflict:
+                self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
         elif self._shutdown.stage is not ShutdownStage.RUNNING and not pool.children:
             self._ended.set()
         elif self._settings.burst:
             self._burst.restart(pool.children)
-
-    def _on_failed_start(self) -> None:
-        pool = self._child_pool
-        if self.next_settings is not None:
-            if not pool.children:
-                reason = "switching to the Redis and namespace that the application sets"
-                self._shutdown.advance(ShutdownStage.STOPPING, reason)
-        # Stop the worker, because its children cannot start. With --reload it normally keeps
-        # running instead, because the next edit may fix the code.
-        elif not self._settings.reload or self._has_url_conflict:
-            self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
 
     def _on_broken(self, child: ChildProcess, message: BrokenEvent) -> None:
         """Handles a child that cannot load the application."""
@@ -416,6 +410,8 @@ class Worker:
         for name, value in message["settings"].items():
             if name not in ("URL", "NAMESPACE"):
                 export_setting(name, value)
+            elif value == address.get("url"):  # It is from a .env file, for example.
+                set_given_url(value)
 
     def _may_change(self, address: dict[str, str]) -> bool:
         """Returns whether the worker may switch to the Redis URL or namespace in `address`.
@@ -483,23 +479,20 @@ class Worker:
             self._release = child.release
             agents = [agent.name for agent in child.agents]
             self._run_in_background(add_deploy(child.release, agents))
-            self._try_held_tasks(child)
-
-    def _try_held_tasks(self, child: ChildProcess) -> None:
-        """Starts a loop that wakes held tasks, in case the child's code matches their journals."""
-        if self._held_loop is not None:
-            self._held_loop.cancel()
-        info = WorkerInfo(
-            worker=self._name, queues=child.queues, agents=child.agents, release=child.release
-        )
-        self._held_tasks = HeldTasks(
-            self._engine,
-            info,
-            started_ms=self._code_since_ms,
-            pause_s=2 * self._settings.beat_s,
-            on_offers=self._claim_held,
-        )
-        self._held_loop = self._loops.keep_running(self._held_tasks.run)
+            # Start a loop that wakes held tasks, in case the child's code matches their journals.
+            if self._held_loop is not None:
+                self._held_loop.cancel()
+            info = WorkerInfo(
+                worker=self._name, queues=child.queues, agents=child.agents, release=child.release
+            )
+            self._held_tasks = HeldTasks(
+                self._engine,
+                info,
+                started_ms=self._code_since_ms,
+                pause_s=2 * self._settings.beat_s,
+                on_offers=self._claim_held,
+            )
+            self._held_loop = self._loops.keep_running(self._held_tasks.run)
 
     def _claim_held(self) -> None:
         """Tells the children to claim the held tasks that have been offered to this worker.
@@ -558,7 +551,12 @@ class Worker:
             case "dump":
                 self._child_pool.dump()
             case "ping":
-                self._ping_children(str(message.get("id")))
+                # Tell the sender which children will reply.
+                ping_id = str(message.get("id"))
+                serving = self._child_pool.serving
+                for child in serving:
+                    child.send({"do": "ping", "id": ping_id})
+                self._reply(ping_id, {"children": [child.index for child in serving]})
 
     def _cancel(self, member: str, reason: str) -> None:
         for child in self._child_pool.children:
@@ -587,13 +585,6 @@ class Worker:
             if child.phase is ChildPhase.SERVING:
                 child.send({"do": "drain", "share_slots": True})
                 await self._child_pool.replace(child)
-
-    def _ping_children(self, ping_id: str) -> None:
-        """Forwards a ping to the serving children, and tells the sender which ones will reply."""
-        serving = self._child_pool.serving
-        for child in serving:
-            child.send({"do": "ping", "id": ping_id})
-        self._reply(ping_id, {"children": [child.index for child in serving]})
 
     def _reply(self, ping_id: str, facts: dict[str, Any]) -> None:
         self._run_in_background(reply_to_command(ping_id, {"worker": self._name, **facts}))
@@ -646,7 +637,7 @@ class Worker:
             gossip=self._gossip.info.get("gossip"),
             health=self._health.address if self._health else None,
             concurrency=settings.concurrency,
-            slots=settings.concurrency * settings.processes,
+            slots=settings.slots,
             processes=settings.processes,
             queues=newest.queues if newest else [name for name, _ in settings.queues],
             agents=newest.agents if newest else [],
@@ -672,7 +663,7 @@ class Worker:
         agents = [agent for child in pool.children for agent in child.agents]
         return GossipStatus(
             cut_off=self._heartbeat.silent_s() > CUT_OFF_BEATS * settings.beat_s,
-            load=pool.running() / (settings.concurrency * settings.processes),
+            load=pool.running() / settings.slots,
             capabilities=[name for agent in agents for name in agent.capabilities],
         )
 
@@ -698,7 +689,7 @@ class Worker:
             "worker": self._name,
             "state": self._state(),
             "redis_silent_s": round(silent_s, 3),
-            "slots": self._settings.concurrency * self._settings.processes,
+            "slots": self._settings.slots,
             "running": self._child_pool.running(),
             "worked_s": self._child_pool.totals().worked_ms / 1000,
             "cpu_s": round(times.user + times.system + self._children_cpu_s, 3),

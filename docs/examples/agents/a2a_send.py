@@ -1,6 +1,8 @@
 import asyncio
+import os
 
-from a2a.client import create_client
+import httpx
+from a2a.client import ClientConfig, create_client
 from a2a.helpers import get_artifact_text, new_data_part, new_text_part
 from a2a.types import Message, SendMessageRequest, TaskState
 
@@ -15,7 +17,10 @@ async def main() -> None:
         ],
         metadata={"skill": "shorten"},
     )
-    async with await create_client("http://127.0.0.1:8074/agents/writer/") as writer:
+    login = {"Authorization": f"Bearer {os.environ['COORDQ_TOKEN']}"}
+    async with httpx.AsyncClient(headers=login) as http:
+        config = ClientConfig(httpx_client=http)
+        writer = await create_client("http://127.0.0.1:8074/agents/writer/", config)
         async for event in writer.send_message(SendMessageRequest(message=message)):
             if event.HasField("status_update"):
                 print(TaskState.Name(event.status_update.status.state))

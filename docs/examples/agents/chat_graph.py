@@ -26,7 +26,7 @@ builder.add_edge(START, "think").add_conditional_edges("think", tools_condition)
 builder.add_edge("tools", "think")
 
 
-@agent.task
+@agent.task(check_files=False)  # All workers share chats.db.
 async def reply(chat: str, message: str) -> str:
     async with AsyncSqliteSaver.from_conn_string("chats.db") as saver:
         graph = builder.compile(checkpointer=saver)

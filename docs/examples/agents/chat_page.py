@@ -58,7 +58,7 @@ async def chat(
     client = await coordq.get_async_client()
     try:
         task_id = await find_task(client, run, user)
-    except (InvalidInput, TaskNotFound):
+    except InvalidInput, TaskNotFound:
         raise HTTPException(404) from None
     except RedisFull:
         raise HTTPException(503, headers={"Retry-After": "10"}) from None

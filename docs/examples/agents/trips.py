@@ -28,7 +28,7 @@ async def book_trip(ctx: coordq.Context, city: str) -> list[str]:
         bookings.append(await ctx.step("hotel", book, ctx, f"hotel in {city}"))
         bookings.append(await ctx.step("flight", book, ctx, f"flight to {city}"))
         await ctx.wait_approval("pay", proposal=bookings)
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         for booking in reversed(bookings):
             await ctx.step("release", release, ctx, booking)
         raise
@@ -44,5 +44,5 @@ if __name__ == "__main__":
         for handle in (sold_out, unwanted):
             try:
                 handle.result(timeout=60)
-            except (TaskFailed, TaskCancelled):
+            except TaskFailed, TaskCancelled:
                 print(handle.describe().state, *client.tasks.logs(handle.id), sep="\n  ")

@@ -96,7 +96,7 @@ def _passages(file: Path, root: Path) -> Iterator[Passage]:
                 line = " ".join(paragraph.split())
                 if len(line) >= PASSAGE_MIN:
                     yield Passage(subject, source, line[:PASSAGE_MAX])
-    except (OSError, UnicodeDecodeError, SyntaxError, ValueError, RecursionError):
+    except OSError, UnicodeDecodeError, SyntaxError, ValueError, RecursionError:
         return
 
 

@@ -26,9 +26,10 @@ A stand-in is an agent that replaces an absent agent.
 
 coordq/fleet/agents/calls.py parses agent records by position.
 ]]
---- @include lib/clock
---- @include lib/leader_event
---- @include lib/work
+--- @import now, now_us from lib/clock
+--- @import add_leader_event from lib/leader_event
+--- @import spend_work from lib/work
+
 local AGENTS_MAX = 10000
 local new_revision = nil
 
@@ -216,3 +217,23 @@ local function set_stand_in(name, by, who)
   add_leader_event('0', 'stand-in', name, by .. ' stands in for it, set by ' .. who)
   return 'ok'
 end
+
+return {
+  note_changed = note_changed,
+  load_agent = load_agent,
+  set_profile = set_profile,
+  set_override = set_override,
+  has_room_for = has_room_for,
+  paired_with = paired_with,
+  remove_pair = remove_pair,
+  is_alive = is_alive,
+  count_hosts = count_hosts,
+  has_external_heartbeat = has_external_heartbeat,
+  is_online = is_online,
+  end_stand_in = end_stand_in,
+  note_online = note_online,
+  note_offline = note_offline,
+  remove_host = remove_host,
+  stand_in_of = stand_in_of,
+  set_stand_in = set_stand_in,
+}

@@ -12,7 +12,10 @@ the queues and routes (task names with their requirements) that the worker asked
 30 seconds, which is enough because idle workers claim at least every 24 seconds. External agents
 write the key themselves, and their route * stands for any route without requirements.
 ]]
---- @include tasks/lib/ready_lists
+--- @import now from lib/clock
+--- @import get_queue_settings from tasks/lib/queue
+--- @import ready_rank, wake_workers from tasks/lib/ready_lists
+
 -- Returns an object that decides, during one claim call, which tasks `worker` leaves to workers
 -- with a better track record. Its `due` field is the earliest time at which `worker` may claim such
 -- a task after all. can_serve(routes, list) must return whether a worker with these routes can run
@@ -87,3 +90,5 @@ local function load_preference(worker, can_serve)
   if better_workers then redis.call('PERSIST', KEYS[1] .. 'lease') end
   return preference
 end
+
+return { load_preference = load_preference }

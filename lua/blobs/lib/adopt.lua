@@ -21,14 +21,23 @@ local function uncount_blob(id)
   redis.pcall('SREM', KEYS[1] .. 'blobs-purged', id)
 end
 
+-- Returns the name of the blob that a stored value refers to, or nil for an ordinary value.
+local function blob_name(value)
+  return string.match(value, '^' .. BLOB.MARK .. '"([^"]+)"')
+end
+
 -- If `args` is a blob reference, makes the task `id` the owner of that blob.
---
--- The prefix `{ "$blob":` must match MARK in coordq/work/tasks/blobs/model.py. The space after the
--- brace is deliberate: ordinary arguments are compact JSON, so they never begin like this.
 local function adopt_blob(id, args)
-  local name = string.match(args, '^{ "$blob":"([^"]+)"')
+  local name = blob_name(args)
   if not name then return end
   uncount_blob(owner_of_blob(name))
   redis.call('HSET', KEYS[1] .. 'blob-owners', name, id)
   redis.call('HINCRBY', KEYS[1] .. 'blob-counts', id, 1)
 end
+
+return {
+  owner_of_blob = owner_of_blob,
+  uncount_blob = uncount_blob,
+  blob_name = blob_name,
+  adopt_blob = adopt_blob,
+}

@@ -11,3 +11,5 @@ local function purge_blobs(id)
     redis.pcall('SADD', KEYS[1] .. 'blobs-purged', id)
   end
 end
+
+return { purge_blobs = purge_blobs }

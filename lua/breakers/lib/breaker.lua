@@ -26,8 +26,9 @@ expires a day after that write, unless it is forced or has custom thresholds.
 
 coordq/fleet/breakers/model.py builds and parses the thresholds by position.
 ]]
---- @include lib/clock
---- @include lib/leader_event
+--- @import now from lib/clock
+--- @import add_leader_event from lib/leader_event
+
 local THRESHOLDS = '5 0.5 5 60000 30000 3'
 local TENTHS = 10
 local KEPT_MS = 86400000
@@ -140,3 +141,5 @@ local function load_breaker(subject, read_only)
 
   return breaker
 end
+
+return { THRESHOLDS = THRESHOLDS, TENTHS = TENTHS, load_breaker = load_breaker }

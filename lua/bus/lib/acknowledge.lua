@@ -4,13 +4,17 @@ bus/lib/acknowledge: finishes a group's deliveries by acknowledging or dead-lett
 Groups can also read the shard's `events` stream, under names that begin with LANE.EVENTS. Its
 entries are never deleted here, because others read them too.
 
-This library searches message headers for a reply address, so it depends on the header format in
+This module searches message headers for a reply address, so it depends on the header format in
 coordq/fleet/bus/model.py.
 ]]
---- @include bus/lib/channel
---- @include bus/lib/group
---- @include bus/lib/dead_letter_message
---- @include bus/lib/delivery_log
+--- @import spend_work from lib/work
+--- @import is_session, remove_acknowledged, size_of from bus/lib/channel
+--- @import add_dead_letter from bus/lib/dead_letter_message
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import get_group_settings, mark_unread from bus/lib/group
+--- @import close_if_speaker_failed, load_session from sessions/lib/session
+--- @import record_if_question_failed from sessions/lib/session
+
 local function stream_key(stream)
   if string.sub(stream, 1, 1) == LANE.EVENTS then return KEYS[1] .. 'events' end
   return KEYS[1] .. 'bus:s:' .. stream
@@ -64,7 +68,6 @@ end
 
 -- Tells a session that a turn has become a dead letter for one of its participants.
 local function record_dead_turn(session_id, receiver, turn_id, turn_header)
-  --- @include sessions/lib/session
   record_if_question_failed(session_id, turn_header)
   close_if_speaker_failed(load_session(session_id), receiver, turn_id)
 end
@@ -88,3 +91,10 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
   spend_work(10)
   release_messages(group, stream, { id }, fields and tostring(size_of(fields)) or '0')
 end
+
+return {
+  stream_key = stream_key,
+  is_addressed_to = is_addressed_to,
+  release_messages = release_messages,
+  dead_letter_held = dead_letter_held,
+}

@@ -9,7 +9,9 @@ HASH bus:announcements maps "<stream> <entry>" to an HSCAN cursor of bus:channel
 The publisher keeps calling until all groups are notified. Consumers also advance any announcement
 that they find, so it completes even if the publisher crashes.
 ]]
---- @include bus/lib/group
+--- @import spend_work from lib/work
+--- @import mark_unread from bus/lib/group
+
 -- Marks the stream as unread for the next page of groups. Returns whether all groups are notified.
 local function continue_announcement(name)
   local key = KEYS[1] .. 'bus:announcements'
@@ -30,3 +32,5 @@ local function continue_announcement(name)
   redis.call('HDEL', key, name)
   return true
 end
+
+return { continue_announcement = continue_announcement }

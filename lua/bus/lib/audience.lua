@@ -10,8 +10,10 @@ read all earlier entries skips it at publish time. Other mailboxes skip it when 
 
 coordq/fleet/bus/model.py defines the same audience prefixes, as ONLY and EXCEPT.
 ]]
---- @include bus/lib/channel
---- @include bus/lib/entry_order
+--- @import spend_work from lib/work
+--- @import remove_acknowledged, size_of from bus/lib/channel
+--- @import is_before from bus/lib/entry_order
+
 local function audience_of(header)
   return string.match(header, '^{"i":"%w+","n":"([^"]*)"')
 end
@@ -82,3 +84,10 @@ local function skip_new_entries(channel, lane, ids, groups)
   end
   return skipped, count
 end
+
+return {
+  audience_of = audience_of,
+  skip_read_entries = skip_read_entries,
+  split_by_audience = split_by_audience,
+  skip_new_entries = skip_new_entries,
+}

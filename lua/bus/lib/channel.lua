@@ -28,8 +28,9 @@ Other keys:
 load_channel reads a channel once per call. Code that changes its counters must set `filled` or
 `freed`, and write_channels stores those channels at the end.
 ]]
---- @include lib/work
---- @include lib/clock
+--- @import now from lib/clock
+--- @import work_left from lib/work
+
 local ENTRY_BYTES = 100 -- The overhead that is counted for each entry.
 local channels = {}
 
@@ -106,7 +107,7 @@ end
 -- Returns how many of a channel's entries can be read at once within the remaining work budget.
 local function read_limit(name, wanted)
   local largest = tonumber(redis.call('HGET', KEYS[1] .. 'bus:ch:' .. name, 'largest') or 0) or 0
-  local affordable = math.floor(work_left * WORK.BYTES_PER_UNIT / (largest + 1))
+  local affordable = math.floor(work_left() * WORK.BYTES_PER_UNIT / (largest + 1))
   return math.max(1, math.min(wanted, 128, affordable))
 end
 
@@ -286,3 +287,22 @@ local function size_of(fields)
   local header, body = split_fields(fields)
   return #header + #body
 end
+
+return {
+  ENTRY_BYTES = ENTRY_BYTES,
+  load_channel = load_channel,
+  count_entries = count_entries,
+  count_offered = count_offered,
+  fill_level = fill_level,
+  is_full = is_full,
+  mark_full = mark_full,
+  read_limit = read_limit,
+  record_read = record_read,
+  is_session = is_session,
+  parse_numbers = parse_numbers,
+  remove_acknowledged = remove_acknowledged,
+  set_pending_acks = set_pending_acks,
+  write_channels = write_channels,
+  split_fields = split_fields,
+  size_of = size_of,
+}

@@ -1,51 +1,37 @@
 --[[
-bus/lib/dead_letter_index: caps the dead letters by evicting from the group that has the most.
+bus/lib/dead_letter_index: caps the dead letters of messages that nobody wanted any more.
 
-This keeps a constantly failing group from displacing the few dead letters of other groups. Messages
-that were *shed* (dropped to make room in a full channel) belong to no group, and are evicted first.
+Those are the messages that a publisher has *shed* from a full channel, and the overflow of a group
+whose listener was removed from the code. The channel or group that has the most loses its oldest.
+All other dead letters stay until they are requeued or purged.
 ]]
---- @include lib/work
--- Loads lib/owner_index on demand, because most calls create no dead letter.
-local function get_owner_index()
-  --- @include lib/owner_index
-  return owner_index
-end
+--- @import log_loss from lib/loss_log
+--- @import lib/owner_index as owner_index
+--- @import spend_work from lib/work
 
 -- Deletes dead letters and their index entries. Returns how many existed.
 local function delete_dead_letters(ids)
-  local owner_index = get_owner_index()
   owner_index.remove('shed-messages', ids)
-  owner_index.remove('failed-messages', ids)
+  owner_index.remove('failed-messages', ids) -- Releases before 0.6.0 wrote this index.
   spend_work(2)
   return redis.call('XDEL', KEYS[1] .. 'bus:dead', unpack(ids))
 end
 
--- Adds a new dead letter to the index, and evicts old dead letters if the cap is exceeded.
-local function index_dead_letter(group, channel, id)
-  local owner_index = get_owner_index()
-  --- @include lib/loss_log
-  local DEAD_MAX = 10000
-  -- Evict up to two per new dead letter, so that a stream above the cap shrinks.
+-- Adds a new dead letter to the index, and evicts old ones if the cap is exceeded.
+local function cap_dead_letter(group, channel, id)
+  local SHED_MAX = 10000
+  -- Evict up to two per new dead letter, so that an index above the cap shrinks.
   local DROPS_MAX = 2
-  local LOSS = 'dead letters, because a shard keeps only 10,000. '
+  local LOSS = 'messages that were dropped from a full topic, because a shard keeps only 10,000. '
     .. 'Requeue or purge the others with `coordq bus dead-letter`'
-  local key = KEYS[1] .. 'bus:dead'
-
-  local function next_to_evict()
-    local owner, oldest = owner_index.next_to_evict('shed-messages')
-    if owner then return owner, oldest end
-    return owner_index.next_to_evict('failed-messages')
-  end
-
   local ms, number = string.match(id, '^(%d+)-(%d+)$')
   local order = string.format('%s-%06d', ms, tonumber(number))
-  if group == '' then
-    owner_index.add('shed-messages', 'channel ' .. channel, order, id)
-  else
-    owner_index.add('failed-messages', 'group ' .. group, order, id)
-  end
-  for _ = 1, math.min(DROPS_MAX, redis.call('XLEN', key) - DEAD_MAX) do
-    local owner, oldest = next_to_evict()
-    if owner and delete_dead_letters({ oldest }) == 1 then log_loss(owner, LOSS) end
+  local owner = group == '' and 'channel ' .. channel or 'group ' .. group
+  owner_index.add('shed-messages', owner, order, id)
+  for _ = 1, math.min(DROPS_MAX, owner_index.size('shed-messages') - SHED_MAX) do
+    local loser, oldest = owner_index.next_to_evict('shed-messages')
+    if loser and delete_dead_letters({ oldest }) == 1 then log_loss(loser, LOSS) end
   end
 end
+
+return { delete_dead_letters = delete_dead_letters, cap_dead_letter = cap_dead_letter }

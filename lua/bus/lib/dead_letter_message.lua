@@ -1,22 +1,24 @@
 --[[
 bus/lib/dead_letter_message: stores a dead letter for a message that will not be delivered again.
 
-STREAM bus:dead contains the dead letters, with the fields of DEAD_FIELD. bus/lib/dead_letter_index
-caps it.
+STREAM bus:dead contains the dead letters, with the fields of DEAD_FIELD. An entry of a stream
+cannot be changed, so it is the new dead letters that lose most of their traceback to save memory.
 ]]
---- @include bus/lib/channel
---- @include bus/lib/group
---- @include bus/lib/dead_letter_index
+--- @import is_nearly_full from lib/memory_use
+--- @import spend_work from lib/work
+--- @import split_fields from bus/lib/channel
+--- @import change_counter from bus/lib/group
+
 -- Stores a dead letter. `fields` are the fields of the message's stream entry. `reason` may be
--- followed by the character \31 and a traceback.
+-- followed by the character \31 and a traceback. Returns the dead letter's ID.
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   local SHORT_TRACEBACK_MAX = 600
+  local WHOLE_TRACEBACKS_MAX = 10000
   local header, body, _, original = split_fields(fields)
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
   if #traceback > SHORT_TRACEBACK_MAX then
-    --- @include lib/memory_use
-    if is_nearly_full() then -- Redis is short of memory, so keep only the traceback's last lines.
+    if redis.call('XLEN', KEYS[1] .. 'bus:dead') >= WHOLE_TRACEBACKS_MAX or is_nearly_full() then
       traceback = '...' .. string.match(string.sub(traceback, -SHORT_TRACEBACK_MAX) .. '\n', '\n.*')
     end
   end
@@ -32,7 +34,9 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
     DEAD_FIELD.BODY, body,
     DEAD_FIELD.TRACEBACK, traceback
   )
-  index_dead_letter(group, channel, id)
   spend_work(4 + (#header + #body + #traceback) / WORK.BYTES_PER_UNIT)
   if group ~= '' then change_counter(group, 'dead', 1) end
+  return id
 end
+
+return { add_dead_letter = add_dead_letter }

@@ -61,3 +61,5 @@ local function log_deliveries(what, stream, groups, ids, headers, reason)
   end
   redis.call('PEXPIRE', key, KEPT_MS)
 end
+
+return { log_deliveries = log_deliveries }

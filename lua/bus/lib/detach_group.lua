@@ -2,31 +2,48 @@
 bus/lib/detach_group: drops a channel's messages for a group that no longer subscribes to it.
 
 If the group still exists and is not ephemeral, its messages become dead letters instead, because a
-rollback may bring back the code that subscribed to them.
+rollback may bring back the code that subscribed to them. So do the messages of a group that was
+removed because it had no consumer.
 
 The parameter `drops` is a table with these fields:
 
   left    how many entries this call may still drop
   reason  optional: the reason to store in the dead letters
+  capped  optional: true if the dead letters count towards the cap of bus/lib/dead_letter_index
   record  optional: a function to call instead of record_dropped
 ]]
---- @include bus/lib/delivery_log
---- @include bus/lib/dead_letter_message
--- Logs dropped entries, and dead-letters them if the group is permanent and still exists. `entries`
--- contains the stream fields for each ID.
-local function record_dropped(group, stream, ids, entries, reason)
+--- @import spend_work, work_left from lib/work
+--- @import read_limit, record_read, remove_acknowledged, size_of from bus/lib/channel
+--- @import cap_dead_letter from bus/lib/dead_letter_index
+--- @import add_dead_letter from bus/lib/dead_letter_message
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import change_counter, get_group_settings from bus/lib/group
+
+-- Returns the reason to store in the dead letters of a group's dropped entries, or nil if the group
+-- gets no dead letters.
+local function dead_letter_reason(group, drops)
+  local removal = redis.call('HGET', KEYS[1] .. 'bus:removed-groups', group) or ''
+  if string.find(removal, '^abandoned') then return 'abandoned: the group had no consumer' end
   local settings = get_group_settings(group)
+  if not settings or settings.ephemeral then return nil end
+  return drops.reason or 'unsubscribed: no live member of the group asks for this topic'
+end
+
+-- Logs dropped entries, and dead-letters them as the header describes. `entries` contains the
+-- stream fields for each ID.
+local function record_dropped(group, stream, ids, entries, drops)
+  local lane, channel = string.match(stream, '^(.)(.*)$')
+  local reason = dead_letter_reason(group, drops)
   local headers = {}
-  local kept = settings and not settings.ephemeral
-  reason = reason or 'unsubscribed: no live member of the group asks for this topic'
-  if not kept then reason = 'the group is not subscribed any more' end
   for i, fields in ipairs(entries) do
     headers[i] = fields[2] or ''
-    if kept and fields[2] then
-      add_dead_letter(group, string.sub(stream, 2), string.sub(stream, 1, 1), reason, 0, fields)
+    if reason and fields[2] then
+      local letter_id = add_dead_letter(group, channel, lane, reason, 0, fields)
+      if drops.capped then cap_dead_letter(group, channel, letter_id) end
     end
   end
-  log_deliveries(kept and 'dead' or 'dropped', stream, group, ids, headers, reason)
+  if reason then return log_deliveries('dead', stream, group, ids, headers, reason) end
+  log_deliveries('dropped', stream, group, ids, headers, 'the group is not subscribed any more')
 end
 
 -- Takes up to `amount` delivered but unacknowledged entries away from a group. Returns their IDs,
@@ -66,7 +83,7 @@ end
 
 -- Drops a group's held entries in a stream, then its unread entries. Returns true if none remain.
 local function drop_from_stream(group, stream, drops)
-  while drops.left > 0 and work_left > 0 do
+  while drops.left > 0 and work_left() > 0 do
     local amount = read_limit(string.sub(stream, 2), math.min(50, drops.left))
     local ids, entries = take_held(group, stream, amount)
     if #ids == 0 then
@@ -80,7 +97,7 @@ local function drop_from_stream(group, stream, drops)
     end
     remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
     local record = drops.record or record_dropped
-    record(group, stream, ids, entries, drops.reason)
+    record(group, stream, ids, entries, drops)
     drops.left = drops.left - #ids
     spend_work(15)
     if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
@@ -105,3 +122,5 @@ local function detach_group(channel, group, drops)
   spend_work(10)
   return true
 end
+
+return { drop_from_stream = drop_from_stream, detach_group = detach_group }

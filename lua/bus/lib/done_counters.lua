@@ -4,7 +4,8 @@ bus/lib/done_counters: reads and writes a channel's fields done:<group>, for man
 The field done:<group> counts the channel's messages that a group has finished or does not need. The
 group's lag is the channel's message count (count_offered in bus/lib/channel) minus that field.
 ]]
---- @include bus/lib/channel
+--- @import count_entries, count_offered from bus/lib/channel
+
 local function read_done(channel, groups)
   local UNPACK_MAX = 2000
   local counts = {}
@@ -63,3 +64,5 @@ local function read_lags(channel, groups)
   end
   return lags
 end
+
+return { skip_message = skip_message, read_lags = read_lags }

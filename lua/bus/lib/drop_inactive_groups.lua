@@ -5,14 +5,19 @@ An ephemeral group is removed if its consumers have made no call for a minute. I
 they make no call within ten seconds after a publisher found the channel full. The field `blocks` of
 bus:g:<group> stores when those ten seconds began.
 
-A group whose listener was removed from the code (see bus/retire_group) is kept, but its oldest
-messages become dead letters.
+Two kinds of groups are kept, but their oldest messages become dead letters: a group whose listener
+was removed from the code (see bus/retire_group), and one that bus/cleanup has marked as abandoned.
 ]]
---- @include bus/lib/remove_group
---- @include bus/lib/detach_group
---- @include bus/lib/has_live_member
---- @include bus/lib/done_counters
---- @include durability/lib/last_stall
+--- @import now, now_text from lib/clock
+--- @import set_work_left, work_left from lib/work
+--- @import detach_group, drop_from_stream from bus/lib/detach_group
+--- @import read_lags from bus/lib/done_counters
+--- @import get_group_settings, mark_unread from bus/lib/group
+--- @import has_live_member from bus/lib/has_live_member
+--- @import is_retired from bus/lib/is_retired
+--- @import remove_group from bus/lib/remove_group
+--- @import last_stall_ms from durability/lib/last_stall
+
 local GROUPS_PER_CHECK = 100
 
 local function is_inactive(group)
@@ -35,20 +40,28 @@ local function is_inactive(group)
   return now - last_call > SILENT_MS or now - blocking_since > BLOCKING_MS
 end
 
-local function is_retired(group)
-  local until_ms = tonumber(redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'retired_until'))
-  return until_ms ~= nil and until_ms > now and not has_live_member(group)
+-- Returns the `drops` (see bus/lib/detach_group) of a group that must not block publishers, or nil.
+local function drops_for_overflow(group)
+  if string.sub(group, 1, 1) ~= CHANNEL.MAILBOX and is_retired(group) then
+    return { reason = 'retired: its listener is gone, and the topic is full', capped = true }
+  end
+  local is_marked = redis.call('HEXISTS', KEYS[1] .. 'bus:g:' .. group, 'abandoned') == 1
+  if is_marked and not has_live_member(group) then
+    return { reason = 'abandoned: the group has no consumer, and the topic is full' }
+  end
 end
 
--- Dead-letters the oldest messages of a group whose listener was removed from the code, if the
--- group's backlog is more than half of the channel. Returns whether the publisher should try again.
+-- Dead-letters the oldest messages of a retired or abandoned group, if the group's backlog is more
+-- than half of the channel. Returns whether the publisher should try again.
 local function give_up_oldest(channel, group)
+  local drops = drops_for_overflow(group)
+  if not drops then return false end
   local AMOUNT_MAX = 50
   local lag = read_lags(channel, { group })[1]
   if 2 * lag <= channel.entries then return false end
   local amount = math.min(AMOUNT_MAX, math.ceil(lag / 10))
-  local drops = { left = amount, reason = 'retired: its listener is gone, and the topic is full' }
-  set_work_left(math.max(work_left, 1)) -- Every call must make progress.
+  drops.left = amount
+  set_work_left(math.max(work_left(), 1)) -- Every call must make progress.
   for lane in string.gmatch(channel.lanes, '.') do
     -- An ordered group's stream is left out of the unread index until its in-flight message is
     -- acknowledged. That message may be dropped below, so put the stream back now. Otherwise the
@@ -84,18 +97,15 @@ local function drop_inactive_groups(channel)
   local position = 0
   for group, status in pairs(channel.group_states) do
     local is_on_page = math.floor(position / GROUPS_PER_CHECK) == page
-    if
-      is_on_page
-      and status == MEMBERSHIP.ACTIVE
-      and string.sub(group, 1, 1) ~= CHANNEL.MAILBOX
-    then
+    if is_on_page and status == MEMBERSHIP.ACTIVE then
+      local is_mailbox = string.sub(group, 1, 1) == CHANNEL.MAILBOX
       local settings = get_group_settings(group)
-      if settings and settings.ephemeral and is_inactive(group) then
+      if settings and settings.ephemeral and not is_mailbox and is_inactive(group) then
         remove_group(group, 'ephemeral')
         status = MEMBERSHIP.LEAVING
         redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, status)
         changed = true
-      elseif is_retired(group) and give_up_oldest(channel, group) then
+      elseif give_up_oldest(channel, group) then
         changed = true
       end
     end
@@ -104,3 +114,5 @@ local function drop_inactive_groups(channel)
   end
   return changed or drops.left < DROPS_MAX
 end
+
+return { drop_inactive_groups = drop_inactive_groups }

@@ -8,3 +8,5 @@ local function is_before(id, other)
   if ms == other_ms then return tonumber(number) < tonumber(other_number) end
   return (tonumber(ms) or 0) < tonumber(other_ms)
 end
+
+return { is_before = is_before }

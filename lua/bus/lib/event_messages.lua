@@ -6,9 +6,11 @@ of the `events` stream. Writers trim that stream whether or not its entries have
 GROUP_FIELD.LAST_EVENT of bus:g:<group> is the last entry that the group has read, which reveals
 whether unread entries were trimmed. The group then gets a bus.gap message.
 ]]
---- @include bus/lib/event_topics
---- @include bus/lib/receiver
---- @include bus/lib/entry_order
+--- @import spend_work, work_left from lib/work
+--- @import is_before from bus/lib/entry_order
+--- @import topic_of, wants_topic from bus/lib/event_topics
+--- @import add_markers from bus/lib/group
+--- @import add_batch, hold_entries from bus/lib/receiver
 
 -- Delivers a bus.gap message if events were trimmed before the group read them. The message names
 -- the last entry that the group read, and the first entry that remains.
@@ -30,7 +32,7 @@ local function read_events(receiver, group, settings)
   local PAGE = 50
   local READ_COST = 4
   while receiver.room > 0 do
-    if work_left <= 0 then return add_markers(group, 1) end -- Wake a consumer to continue.
+    if work_left() <= 0 then return add_markers(group, 1) end -- Wake a consumer to continue.
     local amount = math.min(receiver.room, PAGE)
     -- stylua: ignore
     local read = redis.pcall(
@@ -59,3 +61,5 @@ local function read_events(receiver, group, settings)
     if #entries < amount then return end
   end
 end
+
+return { read_events = read_events }

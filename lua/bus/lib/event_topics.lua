@@ -1,7 +1,8 @@
 --[[
 bus/lib/event_topics: maps the shard's events to the topics that groups subscribe to.
 ]]
---- @include bus/lib/topic
+--- @import topic_matches from bus/lib/topic
+
 local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
 
 -- Returns the topic under which an encoded event (see lib/event) is delivered, such as
@@ -20,3 +21,5 @@ local function wants_topic(settings, topic)
   end
   return false
 end
+
+return { topic_of = topic_of, wants_topic = wants_topic }

@@ -1,15 +1,18 @@
 --[[
 bus/lib/evict_messages: makes room in a full channel by dead-lettering low-priority messages.
 
-bus/publish uses this library if the publisher chose `shed` as its policy for a full channel. The
+bus/publish uses this module if the publisher chose `shed` as its policy for a full channel. The
 oldest messages are evicted first, except those that a consumer is handling. Call load_groups
 (bus/lib/match_groups) on the channel first.
 ]]
---- @include bus/lib/channel
---- @include bus/lib/dead_letter_message
---- @include bus/lib/delivery_log
---- @include bus/lib/done_counters
---- @include bus/lib/unread_groups
+--- @import spend_work, work_left from lib/work
+--- @import ENTRY_BYTES, read_limit, size_of from bus/lib/channel
+--- @import cap_dead_letter from bus/lib/dead_letter_index
+--- @import add_dead_letter from bus/lib/dead_letter_message
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import skip_message from bus/lib/done_counters
+--- @import unread_groups from bus/lib/unread_groups
+
 -- Returns the position in `groups` of the first group that holds an entry, or nil.
 local function find_holding_group(groups, stream, id)
   for position, group in ipairs(groups) do
@@ -25,7 +28,8 @@ end
 local function evict_entry(channel, id, fields, unread)
   local stream = LANE.LOW .. channel.name
   local header = fields[2]
-  add_dead_letter('', channel.name, LANE.LOW, 'shed', 0, fields)
+  local letter_id = add_dead_letter('', channel.name, LANE.LOW, 'shed', 0, fields)
+  cap_dead_letter('', channel.name, letter_id)
   log_deliveries('dead', stream, table.concat(unread, ','), { id }, { header }, 'shed')
   redis.call('XDEL', KEYS[1] .. 'bus:s:' .. stream, id)
   redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, LANE.LOW .. id)
@@ -45,7 +49,7 @@ end
 local function evict_low(channel, has_room)
   local SCANNED_MAX = 200
   local LOOKUPS_MAX = 1000
-  if work_left <= 0 then return 'paused' end
+  if work_left() <= 0 then return 'paused' end
   if not string.find(channel.lanes, LANE.LOW, 1, true) then return 'full' end
   local stream = LANE.LOW .. channel.name
   local key = KEYS[1] .. 'bus:s:' .. stream
@@ -72,7 +76,7 @@ local function evict_low(channel, has_room)
       else
         evict_entry(channel, id, fields, unread or unread_groups(key, id))
         if has_room() then return 'room' end
-        if work_left <= 0 then return 'paused' end
+        if work_left() <= 0 then return 'paused' end
       end
       from = '(' .. id
     end
@@ -82,3 +86,5 @@ local function evict_low(channel, has_room)
   end
   return 'full'
 end
+
+return { evict_low = evict_low }

@@ -1,7 +1,7 @@
 --[[
 bus/lib/find_patterns: finds the consumer groups and the size limit that apply to a channel.
 
-Both can be configured with wildcard patterns, such as "orders.*". This library searches the index
+Both can be configured with wildcard patterns, such as "orders.*". This module searches the index
 of those patterns, which bus/lib/pattern_index maintains.
 ]]
 -- The index has "<pattern> <group>" for a subscription, and "<pattern> #" for a size limit.
@@ -94,3 +94,5 @@ local function capacity_of(name)
   end, name, '')
   return entries or MAX_ENTRIES, bytes or MAX_BYTES
 end
+
+return { check_index = check_index, matching_groups = matching_groups, capacity_of = capacity_of }

@@ -6,8 +6,8 @@ HASH bus:groups maps each group to these settings, separated by spaces:
   deliveries     the number of deliveries after which a message becomes a dead letter
   ordered        1 if the group gets only one message per stream at a time, otherwise 0
   ephemeral      1 if the group is removed soon after its last consumer leaves, otherwise 0
-  abandon_ms     how long messages may wait without a consumer before the group is removed; 0 means
-                 no limit
+  abandon_ms     how long messages may wait without a consumer before the group counts as abandoned
+                 (see bus/cleanup); 0 means no limit
   events         1 if the group reads coordq's event stream, otherwise 0
   pattern ...    the topics that the group subscribes to, if any
 
@@ -24,8 +24,8 @@ HASH bus:g:<group> has the counters taken, handled, again (redelivered), nacked,
 
 coordq/fleet/bus/calls/consumer_group.py builds and parses a group's settings by position.
 ]]
---- @include lib/clock
---- @include lib/work
+--- @import now_us from lib/clock
+
 -- The base score of each message priority in ZSET bus:unread-index:<group>. A time in microseconds
 -- is added to it. That time is below 2 ^ 51, so the priorities never overlap.
 local LANE_RANK = { [LANE.CRITICAL] = 0, [LANE.NORMAL] = 2 ^ 51, [LANE.LOW] = 2 ^ 52 }
@@ -89,3 +89,14 @@ local function write_counters()
     end
   end
 end
+
+return {
+  LANE_RANK = LANE_RANK,
+  parse_group_settings = parse_group_settings,
+  get_group_settings = get_group_settings,
+  unread_rank = unread_rank,
+  add_markers = add_markers,
+  mark_unread = mark_unread,
+  change_counter = change_counter,
+  write_counters = write_counters,
+}

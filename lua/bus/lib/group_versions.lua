@@ -17,11 +17,10 @@ Both keys expire a day after the last call of bus/register_listeners.
 
 coordq/fleet/bus/calls/listener_registry.py builds and parses a version's three lines by position.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local LEFT = '-'
 local REPLACED = '='
--- Must match RESTART_S (in seconds) in coordq/work/tasks/calls/code_versions.py.
-local RESTART_MS = 600000
 local LEASE_MS = 30000
 
 local function has_listeners(text)
@@ -37,14 +36,14 @@ end
 --   left      all of the version's workers have left the group
 --   replaced  another version started after all workers had left
 --   kept      the version is live, or its workers may be restarting. A deploy may take minutes,
---             so a version with listeners is kept for RESTART_MS after its last lease ends
+--             so a version with listeners is kept for TASKS.RESTART_S after its last lease ends
 local function read_versions(group)
   local versions = {}
   local all = redis.call('HGETALL', KEYS[1] .. 'bus:group-versions:' .. group)
   for i = 1, #all, 2 do
     local version = { id = all[i], text = all[i + 1], left = true }
     local newest = redis.call('ZREVRANGE', members_key(group, version.id), 0, 1, 'WITHSCORES')
-    local restart_ms = has_listeners(version.text) and RESTART_MS or 0
+    local restart_ms = has_listeners(version.text) and TASKS.RESTART_S * 1000 or 0
     version.replaced = newest[1] == REPLACED
     for at = 1, #newest, 2 do
       local lease_end = tonumber(newest[at + 1])
@@ -58,3 +57,12 @@ local function read_versions(group)
   end
   return versions
 end
+
+return {
+  LEFT = LEFT,
+  REPLACED = REPLACED,
+  LEASE_MS = LEASE_MS,
+  has_listeners = has_listeners,
+  members_key = members_key,
+  read_versions = read_versions,
+}

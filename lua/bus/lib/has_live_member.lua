@@ -5,10 +5,13 @@ It checks the memberships that processes renew periodically (see bus/lib/group_v
 group's list of consumers is less reliable: a consumer adds its name only once, and a failover may
 lose that write.
 ]]
---- @include bus/lib/group_versions
+--- @import read_versions from bus/lib/group_versions
+
 local function has_live_member(group)
   for _, version in ipairs(read_versions(group)) do
     if version.live then return true end
   end
   return false
 end
+
+return { has_live_member = has_live_member }

@@ -2,16 +2,18 @@
 bus/lib/lag: counts a consumer group's unfinished messages (its lag), and finds the oldest.
 
 For a topic or a mailbox, the lag is the difference between two counters (see bus/lib/channel), so
-it costs the same for any number of messages. Redis's own `lag` cannot be used: it is missing in
-Redis 6.2, and unknown once an entry has been deleted from the middle of a stream.
+it costs the same for any number of messages. Redis's own `lag` cannot be used: it is unknown
+once an entry has been deleted from the middle of a stream.
 
 The event stream and sessions also contain entries that are not meant for the group. Their unread
 entries are therefore checked and counted one by one.
 ]]
---- @include bus/lib/acknowledge
---- @include bus/lib/channel
---- @include bus/lib/done_counters
---- @include bus/lib/event_topics
+--- @import spend_work, work_left from lib/work
+--- @import is_addressed_to, stream_key from bus/lib/acknowledge
+--- @import load_channel, size_of from bus/lib/channel
+--- @import read_lags from bus/lib/done_counters
+--- @import topic_of, wants_topic from bus/lib/event_topics
+
 local positions_by_key = {}
 local first_unread_ids = {}
 
@@ -23,7 +25,7 @@ local first_unread_ids = {}
 local function last_read_id(key, group)
   local WORK_MAX = WORK.PER_CALL * 0.6
   if not positions_by_key[key] then
-    if work_left < WORK.PER_CALL - WORK_MAX then return nil end
+    if work_left() < WORK.PER_CALL - WORK_MAX then return nil end
     local groups = redis.pcall('XINFO', 'GROUPS', key)
     local place_of = {}
     for i = 1, #(groups[1] or {}), 2 do
@@ -93,7 +95,7 @@ local function filtered_lag(key, group, reader, count)
     count.amount, count.oldest_id = held_entries(key, group)
   end
   repeat
-    if work_left <= 0 then return nil end
+    if work_left() <= 0 then return nil end
     local entries = redis.call('XRANGE', key, '(' .. count.after, '+', 'COUNT', reader.page_size)
     for _, entry in ipairs(entries) do
       local id, fields = unpack(entry)
@@ -142,3 +144,5 @@ local function session_lag(group, stream, count)
 
   return filtered_lag(key, group, reader, count)
 end
+
+return { channel_lag = channel_lag, event_lag = event_lag, session_lag = session_lag }

@@ -18,7 +18,7 @@ bus:delivery-notes:<group> maps "<stream> <entry>" to the note's space-separated
 
 bus/lib/redelivery writes both keys. They expire a week after their last change.
 ]]
---- @include bus/lib/group
+--- @import add_markers from bus/lib/group
 
 local function read_note(group, member)
   local text = redis.call('HGET', KEYS[1] .. 'bus:delivery-notes:' .. group, member) or ''
@@ -54,3 +54,10 @@ local function extended_until(holder, settings)
   local at, hold_ms = string.match(extension, '^(%d+) (%d+)$')
   return at and tonumber(at) + math.max(settings.visibility, tonumber(hold_ms)) or 0
 end
+
+return {
+  read_note = read_note,
+  deferred_key = deferred_key,
+  add_expiring_marker = add_expiring_marker,
+  extended_until = extended_until,
+}

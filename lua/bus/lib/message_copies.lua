@@ -7,7 +7,8 @@ one field, whose value is "<header>\n<body>". The field is named "<lane><channel
 
 coordq/fleet/bus/copies/model.py parses the stored copies by position.
 ]]
---- @include lib/work
+--- @import spend_work from lib/work
+
 -- Stores a copy of a message. If the header and body are already joined into one string
 -- (ENTRY_FIELD.COMPACT), pass that string as `header`, and "" as `body`.
 local function add_copy(stream, header, body)
@@ -17,6 +18,8 @@ local function add_copy(stream, header, body)
   -- Omit a very long list of recipients to save space. The copy of such a broadcast can then be
   -- found only by its sender, not by a recipient.
   if #header > 2 * BYTES_MAX then text = string.gsub(header, '^({"i":"%w+","n":")[^"]*', '%1+') end
+  -- Omit very long details too (see values/value_details.py). Only listeners read them.
+  if #text > 2 * BYTES_MAX then text = string.gsub(text, ',"d":"{.-%]}"', '', 1) end
   if body ~= '' then text = text .. '\n' .. string.sub(body, 1, BYTES_MAX) end
   local field = stream .. (#body > BYTES_MAX and ' part' or ' whole')
   -- Use pcall, so that a key of the wrong type cannot make the publish fail.
@@ -28,3 +31,5 @@ local function renew_copies()
   local KEPT_MS = '86400000'
   redis.call('PEXPIRE', KEYS[1] .. 'bus:copies', KEPT_MS)
 end
+
+return { add_copy = add_copy, renew_copies = renew_copies }

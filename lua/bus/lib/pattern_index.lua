@@ -25,3 +25,5 @@ local function change_patterns(owner, before, after)
   end
   redis.call('ZADD', key, '0', '#' .. version)
 end
+
+return { change_patterns = change_patterns }

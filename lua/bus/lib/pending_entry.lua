@@ -9,3 +9,5 @@ local function find_holder(key, group, id)
   local _, holder, _, deliveries = unpack(pending)
   return holder, deliveries
 end
+
+return { find_holder = find_holder }

@@ -8,16 +8,17 @@ bus/publish, which a retry gets instead of publishing again.
 For a listener the owner is "=<digest>", and the hash is bus:listener-nonces:<owner>. It expires a
 week after it was created, or five minutes after a call of bus/expire_nonces.
 
-For a task the owner is its id, and the hash is spawned:<id> (see tasks/lib/spawn), which
+For a task the owner is its id, and the hash is spawned:<id> (see journal/lib/spawn), which
 tasks/lib/retention deletes. If the task lives on another shard, its cleanup must find the hash on
 this shard. So the ID of its first message is sent to the task's shard, in a `published` outbox
 message (see shards/lib/outbox).
 ]]
+--- @import is_on_other_shard, send_to_shard from shards/lib/outbox
+--- @import add_flag, format_record, has_flag, load_record from tasks/lib/record
+
 -- Arranges for tasks/lib/retention to delete a task's deduplication hash. Returns false if the task
 -- is gone, has succeeded or was cancelled.
 local function link_to_task(task_id, message_id)
-  --- @include tasks/lib/record
-  --- @include shards/lib/outbox
   if is_on_other_shard(task_id) then
     send_to_shard(task_id, 'published', task_id, message_id)
   else
@@ -63,3 +64,5 @@ local function save_handler_nonce(owner, message_id, reply)
   if fields == 0 and is_listener(owner) then redis.call('PEXPIRE', key, LISTENER_MS) end
   return is_listener(owner)
 end
+
+return { find_handler_nonce = find_handler_nonce, save_handler_nonce = save_handler_nonce }

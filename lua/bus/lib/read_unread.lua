@@ -4,7 +4,13 @@ bus/lib/read_unread: delivers the messages that a group has not read yet.
 In these functions, `group` is a consumer group's name, and `settings` is the result of
 get_group_settings in bus/lib/group.
 ]]
---- @include bus/lib/receiver
+--- @import spend_work, work_left from lib/work
+--- @import dead_letter_held, is_addressed_to from bus/lib/acknowledge
+--- @import skip_read_entries from bus/lib/audience
+--- @import is_session, read_limit, record_read, size_of from bus/lib/channel
+--- @import change_counter, unread_rank from bus/lib/group
+--- @import add_batch, hold_entries, is_expired from bus/lib/receiver
+
 -- Returns the new entries that have not expired; the others become dead letters.
 local function drop_expired(group, stream, entries)
   local remaining = nil -- Only allocated once an expired entry is found.
@@ -23,21 +29,15 @@ local function drop_expired(group, stream, entries)
   return remaining or entries
 end
 
--- Few calls need this library, so its functions are only created on demand.
-local function apply_audiences(...)
-  --- @include bus/lib/audience
-  return skip_read_entries(...)
-end
-
 local function skip_broadcasts_for_others(group, stream, entries)
   if string.sub(stream, 2) ~= CHANNEL.BROADCAST then return entries end
-  return apply_audiences(group, stream, entries)
+  return skip_read_entries(group, stream, entries)
 end
 
 -- Reads a group's next turn in a session, skipping turns addressed to others. Returns a list of
 -- zero or one entries, or nil if the work budget runs out first.
 local function next_turn(receiver, group, key)
-  while work_left > 0 do
+  while work_left() > 0 do
     local read =
       redis.pcall('XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', 1, 'STREAMS', key, '>')
     local entry = read and not read.err and read[1] and read[1][2][1]
@@ -96,7 +96,7 @@ end
 local function read_unread(receiver, group, settings, lane_end)
   local STREAMS_PER_PAGE = '8'
   local ENTRIES_PER_TURN = 32
-  while receiver.room > 0 and work_left > 0 do
+  while receiver.room > 0 and work_left() > 0 do
     -- stylua: ignore
     local streams = redis.call(
       'ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', '0',
@@ -104,9 +104,11 @@ local function read_unread(receiver, group, settings, lane_end)
     )
     if #streams == 0 then return end
     for _, stream in ipairs(streams) do
-      if receiver.room <= 0 or work_left <= 0 then return end
+      if receiver.room <= 0 or work_left() <= 0 then return end
       local amount = #streams > 1 and math.min(receiver.room, ENTRIES_PER_TURN) or receiver.room
       read_stream(receiver, group, settings, stream, amount)
     end
   end
 end
+
+return { read_unread = read_unread }

@@ -25,8 +25,13 @@ An `inbox` is the state of one consumer group during that call:
 
 bus/lib/listener_delivery explains routes and deferred messages.
 ]]
---- @include bus/lib/acknowledge
---- @include bus/lib/listener_delivery
+--- @import now from lib/clock
+--- @import spend_work from lib/work
+--- @import stream_key from bus/lib/acknowledge
+--- @import split_fields from bus/lib/channel
+--- @import get_group_settings from bus/lib/group
+--- @import deferred_key from bus/lib/listener_delivery
+
 -- Returns true if this delivery must not count towards the group's delivery limit yet. A prefetched
 -- message may never reach a handler, so bus/start_deliveries counts the delivery when the handler
 -- starts. A first delivery still counts at once, unless the limit is 1.
@@ -39,12 +44,10 @@ end
 -- Adds entries to the reply. The reply is one flat list, because Redis would send each nested list
 -- in its own packet.
 local function add_batch(receiver, group, stream, attempt, entries, note)
-  -- Must match COMPACT_WIDTH in coordq/fleet/bus/calls/receive.py.
-  local COMPACT_WIDTH = 2
   local FULL_WIDTH = 4
   local batches = receiver.batches
   local at = #batches + 1
-  local width = COMPACT_WIDTH
+  local width = BUS.COMPACT_WIDTH
   local bytes = 0
   for i = 1, #entries do
     local fields = entries[i][2]
@@ -59,7 +62,7 @@ local function add_batch(receiver, group, stream, attempt, entries, note)
     local id = entries[i][1]
     local fields = entries[i][2]
     batches[at + 1] = id
-    if width == COMPACT_WIDTH then
+    if width == BUS.COMPACT_WIDTH then
       local message = fields[2]
       batches[at + 2] = message
       bytes = bytes + #message
@@ -145,3 +148,11 @@ local function routes_with_messages(inbox)
   end
   return routes
 end
+
+return {
+  add_batch = add_batch,
+  hold_entries = hold_entries,
+  is_expired = is_expired,
+  refresh = refresh,
+  routes_with_messages = routes_with_messages,
+}

@@ -1,16 +1,23 @@
 --[[
 bus/lib/redelivery: takes messages back from a consumer, and delivers them again.
 
-bus/ack_and_receive loads this library on demand, because few calls need it.
-
 A `member` identifies a message as "<stream> <entry ID>", as in ZSET bus:in-flight:<group>. A `note`
 records whether a message is suspected of crashing workers, and which listener (`route`) it is
 reserved for. See bus/lib/listener_delivery.
 ]]
---- @include bus/lib/receiver
---- @include bus/lib/pending_entry
---- @include durability/lib/last_stall
---- @include lib/outage
+--- @import now, now_text from lib/clock
+--- @import detect_outage from lib/outage
+--- @import spend_work, work_left from lib/work
+--- @import dead_letter_held, release_messages, stream_key from bus/lib/acknowledge
+--- @import size_of from bus/lib/channel
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
+--- @import add_expiring_marker, deferred_key, extended_until from bus/lib/listener_delivery
+--- @import read_note from bus/lib/listener_delivery
+--- @import find_holder from bus/lib/pending_entry
+--- @import add_batch, hold_entries, is_expired from bus/lib/receiver
+--- @import last_stall_ms from durability/lib/last_stall
+
 local NOTES_MS = 7 * 86400 * 1000
 
 local function write_note(group, member, note)
@@ -27,17 +34,14 @@ end
 -- dead-lettered for a crash that another message may have caused. It is blamed only if it crashes a
 -- worker while running alone.
 local function count_crash(note, deliveries, deliveries_max)
-  -- Must match the constants of the same names in coordq/work.
-  local SUSPECT_CRASHES = 2
-  local SHARED_CRASHES_MAX = 10
   if note.state == SUSPICION.NONE then
     note.crashes = note.crashes + 1
-    if note.crashes >= SUSPECT_CRASHES then note.state = SUSPICION.SUSPECT end
+    if note.crashes >= CRASHES.SUSPECT then note.state = SUSPICION.SUSPECT end
   else
     deliveries = deliveries - 1
     -- A suspect that waited for its turn starts afresh, as in tasks/lib/release_claim.
-    if note.state == SUSPICION.SUSPECT and note.crashes < SUSPECT_CRASHES + SHARED_CRASHES_MAX then
-      note.crashes = SUSPECT_CRASHES
+    if note.state == SUSPICION.SUSPECT and note.crashes < CRASHES.SUSPECT + CRASHES.SHARED_MAX then
+      note.crashes = CRASHES.SUSPECT
     end
     if note.state == SUSPICION.RUNS_ALONE then note.state = SUSPICION.CRASHED_ALONE end
     if note.state == SUSPICION.RUNS_SHARED then
@@ -69,8 +73,6 @@ end
 -- - A consumer holds the message, and its visibility timeout was extended or Redis just stalled.
 -- - The message waits for a specific listener, and the calling worker has that listener.
 local function postpone(route_limits, group, settings, member, holder, note)
-  -- Must match DEFERRED_MS in coordq/fleet/bus/listeners/message_consumer.py.
-  local DEFERRED_MS = 10000
   local moment = 0
   if holder ~= CONSUMER.NOBODY then
     moment = math.max(extended_until(holder, settings), end_of_grace(settings))
@@ -79,7 +81,7 @@ local function postpone(route_limits, group, settings, member, holder, note)
     and string.find(route_limits, ' ' .. note.route .. ' ', 1, true)
     and redis.call('ZSCORE', deferred_key(group, note.route), member)
   then
-    moment = now + DEFERRED_MS
+    moment = now + BUS.DEFERRED_MS
   end
   if moment <= now then return false end
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, string.format('%.0f', moment), member)
@@ -131,12 +133,12 @@ end
 local function redeliver_due(receiver, group, settings, route_limits)
   local PAGE = 32
   local key = KEYS[1] .. 'bus:in-flight:' .. group
-  while receiver.room > 0 and work_left > 0 do
+  while receiver.room > 0 and work_left() > 0 do
     local due =
       redis.call('ZRANGEBYSCORE', key, '-inf', now_text, 'LIMIT', 0, math.min(receiver.room, PAGE))
     if #due == 0 then return end
     for _, member in ipairs(due) do
-      if work_left > 0 then redeliver(receiver, group, settings, member, route_limits) end
+      if work_left() > 0 then redeliver(receiver, group, settings, member, route_limits) end
     end
   end
 end
@@ -152,7 +154,7 @@ local function read_deferred(receiver, group, settings, lane_end, routes)
       members = redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most)
     end
     for _, member in ipairs(members) do
-      if work_left <= 0 then return end
+      if work_left() <= 0 then return end
       redis.call('ZREM', key, member)
       route.room = route.room - 1
       if read_note(group, member).route == route.name then
@@ -279,3 +281,11 @@ local function repeat_reply(receiver, receipts)
     end
   end
 end
+
+return {
+  redeliver_due = redeliver_due,
+  read_deferred = read_deferred,
+  release_previous = release_previous,
+  return_message = return_message,
+  repeat_reply = repeat_reply,
+}

@@ -6,7 +6,8 @@ are dropped, its channels still list it as MEMBERSHIP.LEAVING. New messages stil
 groups that must acknowledge them, because dropping a message acts as the group's acknowledgement.
 At the end, the event bus-group-dropped reports the number of dropped messages.
 ]]
---- @include bus/lib/pattern_index
+--- @import change_patterns from bus/lib/pattern_index
+
 local function remove_group(group, why)
   if redis.call('HDEL', KEYS[1] .. 'bus:groups', group) == 0 then return 0 end
   change_patterns(group, redis.call('HGET', KEYS[1] .. 'bus:patterns', group), '')
@@ -18,3 +19,5 @@ local function remove_group(group, why)
   redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
   return 1
 end
+
+return { remove_group = remove_group }

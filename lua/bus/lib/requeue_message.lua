@@ -1,11 +1,13 @@
 --[[
 bus/lib/requeue_message: puts a message back into a channel, even if the channel is full.
 ]]
---- @include lib/clock
---- @include bus/lib/channel
---- @include bus/lib/group
---- @include bus/lib/match_groups
---- @include bus/lib/delivery_log
+--- @import now_text from lib/clock
+--- @import spend_work from lib/work
+--- @import ENTRY_BYTES, load_channel, set_pending_acks from bus/lib/channel
+--- @import log_deliveries from bus/lib/delivery_log
+--- @import mark_unread from bus/lib/group
+--- @import MANY_GROUPS, create_lane, update_channel_groups from bus/lib/match_groups
+
 -- Adds a message to the channel `name`. `original` is the channel that it was first published to,
 -- and `expires_at` may be "". Returns how many groups get the message. Returns nil and adds nothing
 -- if updating the channel's groups used up the work budget.
@@ -51,3 +53,5 @@ local function requeue_message(name, lane, header, body, original, expires_at)
   redis.call('ZADD', KEYS[1] .. 'bus:channels', now_text, name)
   return #groups
 end
+
+return { requeue_message = requeue_message }

@@ -9,9 +9,10 @@ bus/lib/group.
 SET bus:progress-groups lists the groups that subscribe to task.progress. That event is only written
 if there is such a group.
 ]]
---- @include lib/clock
---- @include bus/lib/topic
---- @include bus/lib/pattern_index
+--- @import now_text from lib/clock
+--- @import change_patterns from bus/lib/pattern_index
+--- @import topic_matches from bus/lib/topic
+
 local function get_explicit_settings(group)
   local named = {}
   -- The bounds of visibility_ms, deliveries, ordered, ephemeral and abandon_ms.
@@ -77,3 +78,9 @@ local function save_group(group, settings, wants_events)
   end
   redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'seen', now_text)
 end
+
+return {
+  get_explicit_settings = get_explicit_settings,
+  save_explicit_settings = save_explicit_settings,
+  save_group = save_group,
+}

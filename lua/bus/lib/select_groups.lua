@@ -1,7 +1,7 @@
 --[[
 bus/lib/select_groups: finds the groups with the most urgent messages, in pages.
 
-bus/ack_and_receive uses this library for a consumer with more groups than one call can serve.
+bus/ack_and_receive uses this module for a consumer with more groups than one call can serve.
 Groups that read events, or do not exist, are always selected. The cursor is the state of the
 search, as JSON:
 
@@ -10,7 +10,11 @@ search, as JSON:
   due    the earliest redelivery time among the groups that have nothing to deliver now
   more   whether a group with messages was left out
 ]]
---- @include bus/lib/receiver
+--- @import now from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import add_markers, get_group_settings from bus/lib/group
+--- @import refresh, routes_with_messages from bus/lib/receiver
+
 local CRITICAL = 1
 local OVERDUE = 2
 local NORMAL = 3
@@ -61,7 +65,7 @@ end
 
 -- Sorts groups into state.found by urgency, until the work budget runs out.
 local function rank_groups(state, names, lines, groups_max, on_join)
-  while state.at <= #names and work_left > 0 do
+  while state.at <= #names and work_left() > 0 do
     local group = names[state.at]
     if on_join then
       if get_group_settings(group) then on_join(group) end
@@ -91,7 +95,7 @@ local function select_groups(group_names, limits, cursor, groups_max, on_join)
   local names = list_matches(group_names, '[^ ]+')
   local lines = list_matches(limits, '\n[^\n]*')
   rank_groups(state, names, lines, groups_max, on_join)
-  if state.at <= #names or work_left < WORK_TO_RECEIVE then return cjson.encode(state) end
+  if state.at <= #names or work_left() < WORK_TO_RECEIVE then return cjson.encode(state) end
   local selected, selected_lines = {}, {}
   for urgency, positions in ipairs(state.found) do
     for _, at in ipairs(positions) do
@@ -111,3 +115,5 @@ local function select_groups(group_names, limits, cursor, groups_max, on_join)
   }
   return '', selection
 end
+
+return { select_groups = select_groups }

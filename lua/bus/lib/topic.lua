@@ -15,3 +15,5 @@ local function topic_matches(pattern, topic)
   end
   return rest == ''
 end
+
+return { topic_matches = topic_matches }

@@ -1,7 +1,8 @@
 --[[
 bus/lib/unread_groups: finds the groups that have not read an entry of a stream yet.
 ]]
---- @include bus/lib/entry_order
+--- @import is_before from bus/lib/entry_order
+
 -- Returns two lists: the groups that have not read the entry, and the groups that have read it and
 -- have any pending entries.
 local function unread_groups(key, id)
@@ -25,3 +26,5 @@ local function unread_groups(key, id)
   end
   return unread, holding
 end
+
+return { unread_groups = unread_groups }

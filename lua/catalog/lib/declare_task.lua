@@ -2,19 +2,20 @@
 catalog/lib/declare_task: gives a stored task the options that were declared after its creation.
 
 A task can be enqueued before any worker has published its options, such as its timeout, to the
-catalog. This library adds those options later.
+catalog. This module adds those options later.
 
 Call it through apply_declaration in tasks/lib/make_ready. The state and version of the task stay as
 they are. Declared timeouts start now, so applying a declaration never times out a task.
 ]]
---- @include catalog/lib/declared_spec
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include tasks/lib/record
---- @include tasks/lib/replace_spec
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import declared_spec, read_declarations from catalog/lib/declared_spec
+--- @import give_late_place, ordered_key_of from limits/lib/ordered_keys
+--- @import task_bytes from tasks/lib/make_ready
+--- @import change_counter from tasks/lib/queue
+--- @import has_any_flag, option, remove_flag, save_record from tasks/lib/record
+--- @import replace_spec, spec_of from tasks/lib/replace_spec
+
 local declarations_by_name = {}
 
 -- Updates a queue's counters for a task. Pass a `sign` of 1 to add the task, or -1 to remove it.
@@ -42,7 +43,6 @@ end
 -- order (see limits/lib/ordered_keys). If the task may not use the limit, does nothing, and the
 -- error is reported when the task is claimed.
 local function take_declared_place(declared)
-  --- @include limits/lib/ordered_keys
   local ordered_key, refusal = ordered_key_of(declared)
   if ordered_key and not refusal then give_late_place(declared, ordered_key) end
 end
@@ -64,7 +64,7 @@ local function declare_task(task, name, is_counted)
   if is_counted then count_in_queue(task, -1) end
   replace_spec(task, spec)
   remove_flag(task, FLAG.PAID_LIMITS) -- The newly declared limits have not been charged yet.
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
   if is_counted then count_in_queue(task, 1) end
   if option(task, OPTION.LIMITS) then take_declared_place(task) end
 
@@ -73,3 +73,5 @@ local function declare_task(task, name, is_counted)
   add_event(task.id, 'declared', task)
   return true
 end
+
+return { declare_task = declare_task }

@@ -17,7 +17,8 @@ agent, as "<agent> <role>+<capability>+...". The value is "<stored_ms> <JSON>". 
 coordq/work/tasks/catalog/late_declarations.py builds the JSON. The *spec line* is the line of a
 task's record that has its queue, name and options; see tasks/lib/record.
 ]]
---- @include tasks/lib/replace_spec
+--- @import get_option, with_option from tasks/lib/replace_spec
+
 -- Returns whether the `separator`-delimited string `list` contains `item`.
 local function has_item(list, separator, item)
   return string.find(separator .. list .. separator, separator .. item .. separator, 1, true) ~= nil
@@ -169,3 +170,5 @@ local function declared_spec(spec, declarations)
   local is_readable, new_spec = pcall(rewrite_spec, spec, declarations)
   if is_readable then return new_spec end
 end
+
+return { read_declarations = read_declarations, declared_spec = declared_spec }

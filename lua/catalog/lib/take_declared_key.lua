@@ -10,11 +10,13 @@ client already has a handle for it.
 A task that gets the key moves to the back of its queue. If it ran at once, it could end and free
 the key before the duplicates behind it were detected.
 ]]
---- @include lib/clock
---- @include tasks/lib/finalize_task
---- @include tasks/lib/replace_spec
---- @include tasks/lib/with_options
---- @include tasks/lib/unique_keys
+--- @import now from lib/clock
+--- @import drop_task, remove_from_backlog from tasks/lib/finalize_task
+--- @import add_flag, has_any_flag, load_record, option, remove_flag from tasks/lib/record
+--- @import get_option, replace_spec, spec_of, with_option from tasks/lib/replace_spec
+--- @import tasks/lib/unique_keys as unique_keys
+--- @import with_options from tasks/lib/with_options
+
 local function cancel_duplicate(task, holder_id)
   local message = 'it was enqueued before a worker had declared its unique key, which task '
     .. holder_id
@@ -25,13 +27,13 @@ end
 -- Acquires the unique key in `spec` for a task. Returns nil on success, or the key's current
 -- holder.
 local function take_key(task, spec)
-  local keys = make_unique_keys()
+  unique_keys.reset()
   local candidate = {
     stored_spec = spec,
     unique = get_option(spec, OPTION.UNIQUE),
     mode = get_option(spec, OPTION.UNIQUE_MODE) or '',
   }
-  local holder, effect = keys.find_holder(candidate, task.id)
+  local holder, effect = unique_keys.find_holder(candidate, task.id)
   local is_later_call = holder and holder.id > task.id
   if effect == 'refuse' or is_later_call then return holder end
   if effect == 'replace' then
@@ -39,8 +41,8 @@ local function take_key(task, spec)
     remove_from_backlog(replaced)
     cancel_duplicate(replaced, task.id)
   end
-  keys.take(candidate, task.id, 0, holder)
-  keys.write()
+  unique_keys.take(candidate, task.id, 0, holder)
+  unique_keys.write()
   return nil
 end
 
@@ -78,3 +80,5 @@ local function take_declared_key(task, new_options, delay_ms)
   cancel_duplicate(task, holder.id)
   return nil
 end
+
+return { take_declared_key = take_declared_key }

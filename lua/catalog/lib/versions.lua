@@ -74,3 +74,5 @@ function catalog.remove(version, name)
     redis.call('HSET', KEYS[1] .. 'catalog', name, table.concat(others, ' '))
   end
 end
+
+return catalog

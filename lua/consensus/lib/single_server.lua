@@ -4,6 +4,15 @@ consensus/lib/single_server: finds out whether a failover, restart or eviction c
 Scripts check every time, because a server can gain a replica, or restart with other settings, at
 any time.
 ]]
+--- @import BINDING_KEY from lib/epoch
+--- @import wrong_store_error from supervisor/lib/election_mode
+
+-- Returns a WRONGSTORE error if the fleet or any program decides in etcd, and otherwise nil.
+local function other_store_error()
+  local announced = redis.call('HGET', BINDING_KEY, 'announced')
+  return wrong_store_error('') or announced and redis.error_reply('WRONGSTORE ' .. announced)
+end
+
 -- Returns why this server could lose a write, or nil if it is unreplicated and persistent.
 local function why_unsafe()
   local info = ''
@@ -29,3 +38,5 @@ local function why_unsafe()
   end
   return nil
 end
+
+return { other_store_error = other_store_error, why_unsafe = why_unsafe }

@@ -6,8 +6,9 @@ neither receive nor finish work during a stall, so it does not count towards the
 
 durability/prepare_wait records waits for replicas. For jumps, see lib/clock_gap.
 ]]
---- @include lib/clock
---- @include lib/clock_gap
+--- @import now from lib/clock
+--- @import last_gap_ms from lib/clock_gap
+
 local known_stall_ms
 
 -- Returns when Redis last waited for a missing replica, came back from an outage, or had a clock
@@ -18,3 +19,5 @@ local function last_stall_ms()
   known_stall_ms = math.max(stalled_ms <= now and stalled_ms or 0, last_gap_ms())
   return known_stall_ms
 end
+
+return { last_stall_ms = last_stall_ms }

@@ -7,7 +7,8 @@ without a rating is waited for while clients measure its distance.
 
 The field `ratings` of HASH meta stores them as "<address>@<rating>", separated by spaces.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 -- Returns the ratings that still apply, by address. `replication` is the text of INFO replication.
 local function read_ratings(text, replication)
   local ratings = {}
@@ -46,3 +47,11 @@ local function without_ignored(ratings, addresses)
   end
   return others
 end
+
+return {
+  read_ratings = read_ratings,
+  add_ratings = add_ratings,
+  encode_ratings = encode_ratings,
+  is_ignored = is_ignored,
+  without_ignored = without_ignored,
+}

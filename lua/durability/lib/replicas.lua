@@ -4,7 +4,8 @@ durability/lib/replicas: reads the replication offsets of this server's replicas
 An offset is a position in the stream of writes that a primary sends to its replicas. Offsets can be
 compared only while the replication id stays the same.
 ]]
---- @include lib/optional_commands
+--- @import try from lib/optional_commands
+
 -- Returns the text of INFO replication, or nil if the server hides it.
 local function replication_info()
   local info = try('INFO', 'replication')
@@ -28,3 +29,5 @@ local function replicas_at(info, offset)
   end
   return addresses
 end
+
+return { replication_info = replication_info, info_value = info_value, replicas_at = replicas_at }

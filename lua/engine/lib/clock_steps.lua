@@ -6,7 +6,7 @@ like an outage, since scripts have no monotonic clock. It is therefore recorded 
 process reports that less time has passed on its own clock. Each step is recorded once, and stays
 pending until engine/move_timers has dealt with it.
 
-This library uses these fields of HASH marks:server:
+This module uses these fields of HASH marks:server:
 
   seen                when a worker or supervisor last stored a timestamp in engine/check_data_loss
   resumed             when the last step or long gap ended, see lib/clock_gap
@@ -14,8 +14,8 @@ This library uses these fields of HASH marks:server:
   step_from, step_ms  the time just before the last step, and the step's size (negative if back)
   step_pending        1 until the timers have been moved
 ]]
---- @include lib/clock
---- @include lib/clock_gap
+--- @import now from lib/clock
+
 -- Returns whether Redis's clock has jumped forward. That requires two things:
 -- 1. Redis's clock has outrun the caller's monotonic clock, by `ahead_ms`.
 -- 2. Redis recently recorded a gap of at least about that length between two checks.
@@ -53,3 +53,5 @@ local function find_clock_step(stored, store, ahead_ms)
   if status == 'new' then store({ step_pending = 1, resumed = now, gap_ms = 0 }) end
   return { tonumber(stored.step_from) or 0, tonumber(stored.step_ms) or 0, status }
 end
+
+return { find_clock_step = find_clock_step }

@@ -15,9 +15,12 @@ new parent has up to eight edges in its OPTION.EDGES, and an edge list if there 
 
 coordq/work/flows/encoding.py builds these lists, and must use the same order.
 ]]
---- @include lib/event
---- @include tasks/lib/admission
---- @include tasks/lib/ready_lists
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import admit, begin_admission, prepare_candidate, reject_or_wait from tasks/lib/admission
+--- @import room_in from tasks/lib/admission
+--- @import change_counter from tasks/lib/queue
+
 -- Returns an iterator over `arguments` that starts at the index `first`.
 local function argument_reader(arguments, first)
   local at = first - 1
@@ -179,3 +182,18 @@ local function push_edges(key, texts)
   end
   return length - #texts
 end
+
+return {
+  argument_reader = argument_reader,
+  read_list = read_list,
+  read_nodes = read_nodes,
+  admit_nodes = admit_nodes,
+  write_nodes = write_nodes,
+  add_callbacks = add_callbacks,
+  is_callback = is_callback,
+  callbacks_among = callbacks_among,
+  read_pending_parents = read_pending_parents,
+  write_pending_parents = write_pending_parents,
+  staged_edges_key = staged_edges_key,
+  push_edges = push_edges,
+}

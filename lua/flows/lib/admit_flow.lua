@@ -12,9 +12,10 @@ nodes that start at once. An empty string skips the check.
 
 coordq/work/flows/calls.py builds the string that NEED parses.
 ]]
---- @include flows/lib/reserved_room
---- @include tasks/lib/admission
---- @include tasks/lib/queue
+--- @import count_reserved, still_reserved from flows/lib/reserved_room
+--- @import begin_admission, room_in from tasks/lib/admission
+--- @import get_queue_settings from tasks/lib/queue
+
 local NEED = '(%S+) (%d+) (%d+)'
 
 -- Returns how much free room a queue must have to accept `amount` tasks or bytes. If the amount
@@ -55,3 +56,5 @@ local function reserve_room(flow, needs)
     end
   end
 end
+
+return { admit_flow = admit_flow, reserve_room = reserve_room }

@@ -3,7 +3,9 @@ flows/lib/delete_flow: deletes a flow with all its tasks, one page per call.
 
 A task that is still needed outside the flow is deleted later; see tasks/lib/retention.
 ]]
---- @include tasks/lib/finalize_task
+--- @import flush_changes from tasks/lib/finalize_task
+--- @import tasks/lib/retention as retention
+
 -- Deletes the extra graph and edge keys that flows/stage_page creates when many tasks are added to
 -- a running flow.
 local function delete_keys_of_additions(flow, key)
@@ -35,7 +37,7 @@ local function delete_flow_page(flow, limit, on_delete)
     for _, name in ipairs({ 'p:', 'o:' }) do
       bytes = bytes + (tonumber(redis.pcall('STRLEN', KEYS[1] .. name .. id)) or 0)
     end
-    get_retention().delete(id, { left_flow = true })
+    retention.delete(id, { left_flow = true })
     if on_delete then on_delete(id) end
     deleted = deleted + 1
   end
@@ -52,3 +54,5 @@ local function delete_flow_page(flow, limit, on_delete)
   redis.call('SREM', KEYS[1] .. 'flows:staged', flow)
   return 'done', #ids
 end
+
+return { delete_flow_page = delete_flow_page }

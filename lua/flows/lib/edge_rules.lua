@@ -29,7 +29,8 @@ conditions (see PENDING_FIELD), and these fields:
 
 coordq/work/flows/encoding.py builds edges in this format.
 ]]
---- @include tasks/lib/record
+--- @import has_flag from tasks/lib/record
+
 -- Returns what a parent's outcome (`ended`) means for the child, as one of the effects that the
 -- header lists. Any condition on the parent's result is checked separately.
 local function effect_of(ended, on, policy)
@@ -88,3 +89,10 @@ local function ending_of(task)
   if has_flag(task, FLAG.SKIPPED) then return ENDING.SKIPPED end
   return has_flag(task, FLAG.PARENT_FAILED) and ENDING.PARENT_FAILED or ENDING.CANCELLED
 end
+
+return {
+  effect_of = effect_of,
+  decision_of = decision_of,
+  load_pending_parents = load_pending_parents,
+  ending_of = ending_of,
+}

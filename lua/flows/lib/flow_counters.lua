@@ -27,6 +27,8 @@ General fields:
   started    when flows/start started the flow
   ended      when the flow ended; a retry deletes this field
   ttl_s      how many seconds the flow is kept after it ends
+  kept       set while flows/cleanup keeps the flow beyond ttl_s, because something has failed
+  searched   how many tasks flows/cleanup has searched for a dead letter, between its calls
   reply_to   the comma-separated reply lists to notify when the flow ends
   callbacks  the concatenated IDs of the tasks that run when the flow succeeds or fails
   outcome    the state in which the flow will end; set when only callbacks are left
@@ -105,3 +107,5 @@ local function flow_fields_of(flow)
   if not flow_name then add('name', '-') end
   return flat
 end
+
+return { flow_fields_of = flow_fields_of }

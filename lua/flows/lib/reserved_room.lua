@@ -34,3 +34,5 @@ local function count_reserved(reservations)
   end)
   return total, remaining
 end
+
+return { still_reserved = still_reserved, count_reserved = count_reserved }

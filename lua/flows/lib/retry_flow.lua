@@ -19,12 +19,28 @@ alone. The timer DUE.FLOW_RETRY advances a partial retry, since no client does.
 
 flows/lib/flow_counters lists the fields in which a retry stores its progress.
 ]]
---- @include tasks/lib/dead_letters
---- @include journal/lib/requeue
---- @include tasks/lib/finalize_task
--- Returns an object with the functions that retry `flow`. `flows` is the result of get_flows() in
--- flows/lib/propagate_completion.
-local function make_retry(flow, flows)
+--- @import now, now_text, now_us from lib/clock
+--- @import add_event from lib/event
+--- @import spend_work, work_left from lib/work
+--- @import ending_of from flows/lib/edge_rules
+--- @import flows/lib/propagate_completion as flows
+--- @import history/lib/runs as task_runs
+--- @import note_requeue, restart_journal from journal/lib/requeue
+--- @import is_on_other_shard from shards/lib/outbox
+--- @import add_remote from shards/lib/remote_waits
+--- @import tasks/lib/dead_letters as dead_letters
+--- @import add_ended_task from tasks/lib/finalize_task
+--- @import task_bytes from tasks/lib/make_ready
+--- @import change_counter from tasks/lib/queue
+--- @import add_markers from tasks/lib/ready_lists
+--- @import add_flag, args_end, enter_state, has_any_flag, has_ended from tasks/lib/record
+--- @import has_flag, load_record, option, remove_flag, save_record from tasks/lib/record
+--- @import NO_EDGE, remove_edge from tasks/lib/remove_edge
+--- @import tasks/lib/suspend as waits
+--- @import on_task_keys from tasks/lib/task_keys
+
+-- Returns an object with the functions that retry `flow`.
+local function new_retry(flow)
   local key = KEYS[1] .. 'flow:' .. flow
   local retry = {}
 
@@ -81,7 +97,7 @@ local function make_retry(flow, flows)
   -- and must not be notified twice: tasks outside the flow, and handlers that no longer wait.
   local function keeps_edge(task, child_id, is_wait, was_fired)
     local child = not is_wait and load_record(child_id)
-    if not child then return get_waits().is_waiting_for(child_id, task.id) end
+    if not child then return waits.is_waiting_for(child_id, task.id) end
     return option(child, OPTION.FLOW) == flow or not was_fired
   end
 
@@ -92,14 +108,14 @@ local function make_retry(flow, flows)
     local EDGES_PER_TRANSITION = 4
     local POLICY_AT = LENGTH.ID + 2
     local children_key = KEYS[1] .. 'children:' .. task.id
-    local transitions = math.max(1, math.ceil(work_left / WORK.PER_TRANSITION))
+    local transitions = math.max(1, math.ceil(work_left() / WORK.PER_TRANSITION))
     local edges =
       redis.call('LRANGE', children_key, first, first + EDGES_PER_TRANSITION * transitions)
     local was_awaited = false
     for i, edge in ipairs(edges) do
       local is_wait = string.sub(edge, POLICY_AT, POLICY_AT) == EDGE_POLICY.RESUME
       if not keeps_edge(task, string.sub(edge, 1, LENGTH.ID), is_wait, first + i <= fired) then
-        redis.call('LSET', children_key, first + i - 1, get_waits().NO_EDGE)
+        redis.call('LSET', children_key, first + i - 1, NO_EDGE)
       end
       was_awaited = was_awaited or is_wait
     end
@@ -108,7 +124,7 @@ local function make_retry(flow, flows)
     -- record of that wait was the handler's edge, which may have just been removed.
     if was_awaited and task.state ~= STATE.SUCCEEDED then
       add_flag(task, FLAG.FAILURE_HANDLED)
-      redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+      save_record(task)
     end
     return first + #edges
   end
@@ -135,7 +151,7 @@ local function make_retry(flow, flows)
       return false
     end
     redis.call('HDEL', key, 'edges_at')
-    redis.call('LREM', children_key, 0, get_waits().NO_EDGE)
+    redis.call('LREM', children_key, 0, NO_EDGE)
     return true
   end
 
@@ -160,10 +176,8 @@ local function make_retry(flow, flows)
     redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
     change_counter(task.queue, 'waiting', 1)
     change_counter(task.queue, 'waiting_bytes', task_bytes(task))
-    get_task_runs().revoke_end(task)
-    task.state = STATE.WAITING
-    task.version = task.version + 1
-    task.since = now
+    task_runs.revoke_end(task)
+    enter_state(task, STATE.WAITING)
     task.worker = '-'
     task.attempt = 0
     task.crashes = 0
@@ -172,7 +186,7 @@ local function make_retry(flow, flows)
     note_requeue(task)
     task.text = string.sub(task.text, 1, args_end(task)) -- Remove the old outcome from the record.
     redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    save_record(task)
     local pending_key = KEYS[1] .. 'pending-parents:' .. task.id
     if has_flag(task, FLAG.HAS_PENDING_PARENTS) then
       redis.call('HDEL', pending_key, 'neutral', 'lost', 'skip', 'ignored', 'called')
@@ -228,7 +242,7 @@ local function make_retry(flow, flows)
     add_flag(task, FLAG.END_PROPAGATED)
     add_flag(task, FLAG.RETRY_PROPAGATES)
     remove_flag(task, FLAG.FAILURE_UNHANDLED)
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    save_record(task)
   end
 
   -- Applies the retry's second pass to a task. If the task has ended, its outcome is passed to its
@@ -239,9 +253,9 @@ local function make_retry(flow, flows)
     remove_flag(task, FLAG.RETRY_PROPAGATES)
     if not ended then remove_flag(task, FLAG.END_PROPAGATED) end
     persist_node(task.id)
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    save_record(task)
     task.waits_again = task.state == STATE.WAITING
-    if ended then ended_tasks[#ended_tasks + 1] = task end
+    if ended then add_ended_task(task) end
     -- With cancel_losers, this task cancelled its remaining parents when it started. The retry has
     -- reset those parents, so cancel them again.
     local pending_key = KEYS[1] .. 'pending-parents:' .. task.id
@@ -261,12 +275,12 @@ local function make_retry(flow, flows)
       local edge = string.sub(word, LENGTH.ID + 1)
       local parent = load_record(parent_id)
       if is_on_other_shard(parent_id) then
-        get_waits().add_remote(parent_id, edge)
+        add_remote(parent_id, edge)
       elseif parent and not has_ended(parent) then
-        get_waits().remove_edge(parent_id, edge)
-        get_waits().add_child(parent, edge)
+        remove_edge(parent_id, edge)
+        waits.add_child(parent, edge)
       else
-        flows.fire_remote(parent_id, parent and flows.ending_of(parent) or ENDING.CANCELLED, edge)
+        flows.fire_remote(parent_id, parent and ending_of(parent) or ENDING.CANCELLED, edge)
       end
     end
   end
@@ -316,7 +330,7 @@ local function make_retry(flow, flows)
     -- stylua: ignore
     redis.call(
       'HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial', 'edges_at',
-      'undecided'
+      'undecided', 'kept', 'searched'
     )
     redis.call('ZREM', KEYS[1] .. 'due', DUE.FLOW_RETRY .. flow)
     clear_edge_progress(flow)
@@ -363,3 +377,5 @@ local function make_retry(flow, flows)
 
   return retry
 end
+
+return { new_retry = new_retry }

@@ -1,7 +1,8 @@
 --[[
 flows/lib/unfinished_flow_tasks: counts the tasks of a flow that have not ended.
 ]]
---- @include tasks/lib/record
+--- @import has_ended, has_flag, parse_record from tasks/lib/record
+
 -- Counts a flow's unfinished tasks at the indexes `first` to `last`. A requeued task is left out if
 -- the flow has already counted its earlier end. Also returns how many records are missing or
 -- unreadable.
@@ -32,3 +33,5 @@ local function flow_token(flow)
   if state ~= 'running' or firing then return '' end
   return table.concat({ left or '-', total or '-', retried or '-' }, ',')
 end
+
+return { count_unfinished = count_unfinished, flow_token = flow_token }

@@ -10,9 +10,12 @@ history needs no supervisor. On an idle shard, the pages and their indexes expir
 Since maintenance reads Redis's memory use anyway, it also sets STRING short-of-memory for
 tasks/lib/spare_data. See history/lib/pages for the keys.
 ]]
---- @include lib/clock
---- @include lib/memory_use
---- @include history/lib/pages
+--- @import now from lib/clock
+--- @import read_memory_use from lib/memory_use
+--- @import HISTORY_KEY, ended_ms_at, measure_page, page_key from history/lib/pages
+--- @import parse_page_entry, read_history_settings, read_history_totals from history/lib/pages
+--- @import read_page from history/lib/pages
+
 local function close_page(page, totals, max_age_ms)
   local tasks, last_ms = measure_page(page)
   local number = totals.last + 1
@@ -92,3 +95,5 @@ local function maintain_history()
   end
   return deleted
 end
+
+return { maintain_history = maintain_history }

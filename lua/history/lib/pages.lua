@@ -19,8 +19,9 @@ history/lib/writer. Lines are appended to the newest page. When that page is ful
 The newest page is number `last` + 1 and keeps that number when it is closed, so a page number and
 offset remain valid while tasks are added.
 ]]
---- @include lib/clock
---- @include lib/work
+--- @import now from lib/clock
+--- @import spend_work, work_left from lib/work
+
 local HISTORY_KEY = KEYS[1] .. 'task-history'
 
 local function read_history_settings()
@@ -107,9 +108,23 @@ local function walk_history(since_ms, until_ms, number, each)
     number = page_at_end and page_at_end.number or newest
   end
   for at = math.min(number, newest), oldest and oldest.number or newest, -1 do
-    if work_left <= 0 then return at end
+    if work_left() <= 0 then return at end
     local page = read_page(at == newest and HISTORY_KEY or page_key(at))
     spend_work(1 + #page / WORK.BYTES_PER_UNIT)
     if each(page, at) then return nil end
   end
 end
+
+return {
+  HISTORY_KEY = HISTORY_KEY,
+  read_history_settings = read_history_settings,
+  read_history_totals = read_history_totals,
+  parse_page_entry = parse_page_entry,
+  first_page_from = first_page_from,
+  page_key = page_key,
+  read_page = read_page,
+  ended_ms_at = ended_ms_at,
+  measure_page = measure_page,
+  history_start_ms = history_start_ms,
+  walk_history = walk_history,
+}

@@ -15,10 +15,13 @@ A script that ends a run calls note_run while the task is still running, and lat
 coordq/work/tasks/history/model.py and calls.py in the same folder parse earlier-runs:<id> by
 position.
 ]]
---- @include lib/clock
---- @include lib/work
---- @include history/lib/writer
---- @include tasks/lib/record
+--- @import now, now_text from lib/clock
+--- @import notify_owner from lib/features
+--- @import spend_work from lib/work
+--- @import HISTORY_KEY, read_history_settings from history/lib/pages
+--- @import add_to_history, count_attempts, count_cost from history/lib/writer
+--- @import option from tasks/lib/record
+
 local task_runs = {}
 
 local function runs_key(task)
@@ -115,18 +118,8 @@ local function is_worth_keeping(task_name, runs)
   return task_name ~= END_NOTICE.NAME or #runs.errors > 0
 end
 
--- Adds a cost to each plan item that the task belongs to.
-local function count_plan_cost(task, cost)
-  local plan_tasks = option(task, OPTION.PLAN_TASKS)
-  if not plan_tasks then return end
-  --- @include plan_tasks/lib/item_cost
-  for plan, task_id in string.gmatch(plan_tasks, '([^,@]+)@(%w+)') do
-    add_item_cost(plan, task_id, string.format('%.15g', cost))
-  end
-end
-
 -- Returns a task's totals over its earlier runs and the optional current `run`. Also adds the cost
--- of `run` to the statistics and to the task's plan items.
+-- of `run` to the statistics, and tells the task's owner.
 local function all_runs(task, run)
   local runs = read_earlier_runs(task)
   if not run then return runs end
@@ -135,7 +128,7 @@ local function all_runs(task, run)
   if run.cost > 0 then
     runs.cost = runs.cost + run.cost
     count_cost(run.name, run.release, run.cost)
-    count_plan_cost(task, run.cost)
+    notify_owner('on_cost', task, run.cost)
   end
   return runs
 end
@@ -202,7 +195,6 @@ end
 -- the history.
 function task_runs.revoke_end(task)
   if task.state ~= STATE.SUCCEEDED and task.state ~= STATE.CANCELLED then return end
-  --- @include history/lib/pages
   local key = HISTORY_KEY .. ':revoked'
   redis.pcall('ZADD', key, task.since, task.id .. ' ' .. task.since)
   redis.call('PEXPIRE', key, string.format('%d', read_history_settings().max_age_ms))
@@ -250,3 +242,5 @@ function task_runs.summarize(task, state, outcome, body)
     redis.call('DEL', runs_key(task))
   end
 end
+
+return task_runs

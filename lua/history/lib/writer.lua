@@ -30,7 +30,9 @@ If one of these keys has the wrong type, the history is lost but the script stil
 coordq/work/tasks/history/model.py parses history entries by position, and stats.py in the same
 folder parses the counters.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+--- @import maintain_history from history/lib/maintain
+
 local history_lines, last_summary, stats_changes = {}, nil, {}
 
 -- Buffers a task's history entry. `summary` is the history line without the task IDs. Consecutive
@@ -81,11 +83,6 @@ local function add_to_stats(key, keep_s, field, amount)
 end
 
 local function write_task_history()
-  local function maintain()
-    --- @include history/lib/maintain
-    maintain_history()
-  end
-
   if next(stats_changes) then
     local minute_key = KEYS[1] .. string.format('task-stats:m%d', now / 60000)
     local hour_key = KEYS[1] .. string.format('task-stats:h%d', now / 3600000)
@@ -96,7 +93,7 @@ local function write_task_history()
       add_to_stats(hour_key, '90000', field, amount)
     end
     stats_changes = {}
-    if is_new_minute then pcall(maintain) end
+    if is_new_minute then pcall(maintain_history) end
   end
 
   if not last_summary then return end
@@ -108,5 +105,12 @@ local function write_task_history()
   last_summary = nil
   local length = tonumber(redis.pcall('APPEND', KEYS[1] .. 'task-history', text)) or 0
   local is_new_page = length == #text
-  if is_new_page or length >= LENGTH.HISTORY_PAGE then pcall(maintain) end
+  if is_new_page or length >= LENGTH.HISTORY_PAGE then pcall(maintain_history) end
 end
+
+return {
+  add_to_history = add_to_history,
+  count_attempts = count_attempts,
+  count_cost = count_cost,
+  write_task_history = write_task_history,
+}

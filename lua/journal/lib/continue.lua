@@ -11,21 +11,25 @@ that it is deleted with the journal:
 
 Data that is too large to delete here is removed in pages by journal/lib/earlier_rounds.
 ]]
---- @include journal/lib/requeue
---- @include shards/lib/outbox
---- @include tasks/lib/checkpoints
---- @include tasks/lib/record
---- @include tasks/lib/replace_arguments
---- @include tasks/lib/retention
---- @include tasks/lib/suspend
--- Deletes a task's checkpoint, except for two fields. `signals` records which signals the task has
--- already received. `unwatch` records the edges of earlier waits that still have to be removed.
+--- @import blob_name from blobs/lib/adopt
+--- @import restart_journal from journal/lib/requeue
+--- @import send_to_shard from shards/lib/outbox
+--- @import delete_checkpoint, save_checkpoint from tasks/lib/checkpoints
+--- @import add_flag, has_any_flag from tasks/lib/record
+--- @import replace_arguments from tasks/lib/replace_arguments
+--- @import tasks/lib/retention as retention
+--- @import tasks/lib/suspend as waits
+
+-- Deletes a task's checkpoint, except for the signals that it has received, the approvals that it
+-- has asked for, and the edges of earlier waits that still have to be removed.
 local function reset_checkpoint(task)
-  get_waits().withdraw(task)
-  local kept = redis.pcall('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals', 'unwatch')
+  waits.withdraw(task)
+  local fields = { 'signals', 'first_requests', 'unwatch' }
+  local kept = redis.pcall('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, unpack(fields))
   delete_checkpoint(task)
-  if kept[1] then save_checkpoint(task, 'signals', kept[1]) end
-  if kept[2] then save_checkpoint(task, 'unwatch', kept[2]) end
+  for at, field in ipairs(fields) do
+    if kept[at] then save_checkpoint(task, field, kept[at]) end
+  end
 end
 
 local function begin_round(task, args)
@@ -40,7 +44,7 @@ local function begin_round(task, args)
   if old[3] then redis.call('HSET', key, 'has_clean_up', 1) end
   if old[4] then redis.call('HSET', key, 'has_steps', 1) end
   if old[5] then redis.call('HSET', key, 'cancel_reason', old[5]) end
-  local blob = string.match(args, '^{ "$blob":"([^"]+)"')
+  local blob = blob_name(args)
   if blob then redis.call('HSET', key, 'b:' .. blob, 1) end
 end
 
@@ -54,7 +58,7 @@ local function forget_round(task)
   redis.call('UNLINK', key)
   redis.call('HSET', key, 'forgotten', forgotten, 'needs_left', needed, 'budget_cursor', 0)
   add_flag(task, FLAG.NEEDS_OTHERS)
-  get_retention().review(task.id)
+  retention.review(task.id)
   -- A task that keeps no other task's record alive has nothing to clean up on other shards.
   if needed == 0 then return end
   local shards = tonumber(redis.call('HGET', KEYS[1] .. 'meta', 'shards')) or 1
@@ -73,3 +77,5 @@ local function continue_as_new(task, args)
   task.attempt = 0
   task.crashes = 0
 end
+
+return { continue_as_new = continue_as_new }

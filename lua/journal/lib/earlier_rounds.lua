@@ -5,16 +5,16 @@ Each ctx.continue_as_new begins a new *round* of the task. Earlier rounds leave 
 the records of other tasks that they kept alive, such as children, and the spending totals of their
 runs.
 
-tasks/lib/retention calls this library, and passes the result of get_retention() as `records`.
-
 Two fields of spawned:<id> say what is left to do:
   needs_left     how many tasks at the head of needs:<id> remain to be checked
   budget_cursor  the cursor at which the HSCAN of budget:<id> resumes
 ]]
---- @include lib/clock
---- @include lib/work
---- @include shards/lib/outbox
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import is_on_other_shard, send_to_shard from shards/lib/outbox
+--- @import has_ended, load_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
+
 -- Returns whether the task `holder` still needs the record of task `id` after calling
 -- ctx.continue_as_new. `args` are the holder's new arguments, which may refer to task `id`.
 local function is_still_needed(holder, id, needed_as, args)
@@ -32,22 +32,22 @@ end
 
 -- Checks one page of the tasks whose records `holder` keeps alive, and releases the records that it
 -- no longer needs. `left` is the number of unchecked tasks, and the new number is returned.
-local function release_ended_tasks(records, holder, left)
+local function release_ended_tasks(holder, left)
   local needs = KEYS[1] .. 'needs:' .. holder.id
   -- Unlike GET, MGET does not fail on a key of the wrong type.
   local args = redis.call('MGET', KEYS[1] .. 'p:' .. holder.id)[1] or holder.text
   -- Use only half of the work budget, since tasks/lib/retention must then check whether each
   -- released record can be deleted.
   local work_of_each = WORK.PER_TRANSITION + #args / 8192
-  local size = math.min(left, math.max(1, math.floor(work_left / work_of_each / 2)))
+  local size = math.min(left, math.max(1, math.floor(work_left() / work_of_each / 2)))
   for _, id in ipairs(redis.pcall('LPOP', needs, size) or {}) do
     local needed_as = tonumber(redis.pcall('ZSCORE', KEYS[1] .. 'needed-by:' .. id, holder.id))
-    if needed_as and needed_as ~= NEEDED_AS.RECORD_ONLY then records.note_use(id) end
+    if needed_as and needed_as ~= NEEDED_AS.RECORD_ONLY then retention.note_use(id) end
     if is_still_needed(holder, id, needed_as, args) then
       redis.call('RPUSH', needs, id)
     else
       redis.pcall('ZREM', KEYS[1] .. 'needed-by:' .. id, holder.id)
-      if not is_on_other_shard(id) then records.review(id) end
+      if not is_on_other_shard(id) then retention.review(id) end
     end
     spend_work(work_of_each)
   end
@@ -83,11 +83,11 @@ end
 
 -- Frees one page of the data that a task kept from before ctx.continue_as_new. Returns true when
 -- nothing is left.
-local function forget_earlier_rounds(records, task)
+local function forget_earlier_rounds(task)
   local spawned = KEYS[1] .. 'spawned:' .. task.id
   local left, cursor = unpack(redis.call('HMGET', spawned, 'needs_left', 'budget_cursor'))
   left = tonumber(left) or 0
-  if left > 0 then left = release_ended_tasks(records, task, left) end
+  if left > 0 then left = release_ended_tasks(task, left) end
   cursor = cursor or '0'
   if left <= 0 then cursor = forget_past_runs(task, cursor) end
   if left > 0 or cursor ~= '0' then
@@ -100,3 +100,5 @@ local function forget_earlier_rounds(records, task)
   redis.call('HDEL', spawned, 'needs_left', 'budget_cursor')
   return true
 end
+
+return { forget_earlier_rounds = forget_earlier_rounds }

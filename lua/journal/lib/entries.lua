@@ -3,7 +3,7 @@ journal/lib/entries: adds entries to the journal of a task.
 
 HASH journal:<id> lives as long as the task's record, and exists only with FLAG.HAS_JOURNAL:
   <n>         the nth entry, counting from 1, as two lines of JSON; see
-              coordq/work/tasks/journal/README.md
+              coordq/work/journal/README.md
   length      how many entries there are
   largest     the size of the largest entry in bytes, which journal/read uses to size its pages
   has_steps   1 if any entry is a step; the task's result is then kept longer, and cancelling the
@@ -15,22 +15,30 @@ For further fields, see tasks/lib/clean_up_run and journal/lib/continue.
 Entries are never changed, and scripts do not read them. An entry such as "requeue" tells the
 reader which of the earlier ones no longer count.
 
-coordq/work/tasks/journal/model.py builds and parses journal entries.
+coordq/work/journal/model.py builds and parses journal entries.
 ]]
--- Appends the entries in `values`, starting at index `first`. The caller must set FLAG.HAS_JOURNAL.
-local function append_entries(id, values, first)
-  local key = KEYS[1] .. 'journal:' .. id
+-- Returns the fields {length, largest, last_write} of a task's journal.
+local function read_journal_head(id)
   -- Use pcall, so that a corrupt key cannot abort the script halfway. The next run reports it.
-  local stored = redis.pcall('HMGET', key, 'length', 'largest')
+  return redis.pcall('HMGET', KEYS[1] .. 'journal:' .. id, 'length', 'largest', 'last_write')
+end
+
+-- Appends the entries in `values`, starting at index `first`. The caller must set FLAG.HAS_JOURNAL.
+-- A caller that has the result of read_journal_head passes it as `stored`, to save a command.
+local function append_entries(id, values, first, stored)
+  stored = stored or read_journal_head(id)
   local length = tonumber(stored[1] or '') or 0
-  local largest = tonumber(stored[2] or '') or 0
-  local fields = {}
+  local length_text = stored[1] or '0'
+  local was_largest = tonumber(stored[2] or '') or 0
+  local largest = was_largest
+  local fields = { 'length', '', 'largest', '' }
   local STEP = '{"kind":"step"'
   for at = first, #values do
     local text = values[at]
     length = length + 1
     largest = math.max(largest, #text)
-    fields[#fields + 1] = string.format('%d', length)
+    length_text = string.format('%d', length)
+    fields[#fields + 1] = length_text
     fields[#fields + 1] = text
     if string.sub(text, 1, #STEP) == STEP then
       fields[#fields + 1] = 'has_steps'
@@ -42,7 +50,9 @@ local function append_entries(id, values, first)
       fields[#fields + 1] = '1'
     end
   end
-  local length_text = string.format('%d', length)
-  local largest_text = string.format('%d', largest)
-  redis.pcall('HSET', key, 'length', length_text, 'largest', largest_text, unpack(fields))
+  fields[2] = length_text
+  fields[4] = largest == was_largest and stored[2] or string.format('%d', largest)
+  redis.pcall('HSET', KEYS[1] .. 'journal:' .. id, unpack(fields))
 end
+
+return { read_journal_head = read_journal_head, append_entries = append_entries }

@@ -1,8 +1,9 @@
 --[[
 journal/lib/requeue: prepares an ended task's journal so that the task can run again.
 ]]
---- @include journal/lib/entries
---- @include tasks/lib/record
+--- @import append_entries from journal/lib/entries
+--- @import add_flag, has_flag from tasks/lib/record
+
 -- Appends a "requeue" entry to the task's journal, if it has one. The next run then retries the
 -- failures that the handler did not handle, with fresh attempt counts, instead of replaying them.
 local function note_requeue(task)
@@ -19,3 +20,5 @@ local function restart_journal(task)
   append_entries(task.id, { string.format('{"kind":"round"}\n%d', task.version) }, 1)
   add_flag(task, FLAG.HAS_JOURNAL)
 end
+
+return { note_requeue = note_requeue, restart_journal = restart_journal }

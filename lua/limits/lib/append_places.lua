@@ -4,8 +4,9 @@ limits/lib/append_places: adds tasks to the end of an ordered limiter's sequence
 An ordered limiter starts its tasks in the order in which they were enqueued. See
 limits/lib/ordered_keys.
 ]]
---- @include lib/clock
---- @include limits/lib/ordered_keys
+--- @import now_us from lib/clock
+--- @import add_places from limits/lib/ordered_keys
+
 -- Appends task IDs to the sequence of an ordered limiter. Returns the number of tasks ahead of
 -- them.
 local function append_places(limiter, ids)
@@ -19,3 +20,5 @@ local function append_places(limiter, ids)
   add_places(key, unpack(members))
   return redis.call('ZCARD', key) - #ids
 end
+
+return { append_places = append_places }

@@ -12,7 +12,8 @@ HASH budget:<id> exists if the task has FLAG.HAS_BUDGET, and expires with the ta
 
 Runs report running totals, so a repeated or late report charges nothing.
 ]]
---- @include tasks/lib/record
+--- @import add_flag from tasks/lib/record
+
 local function budget_field(task, field)
   return tonumber(redis.pcall('HGET', KEYS[1] .. 'budget:' .. task.id, field) or '')
 end
@@ -32,3 +33,9 @@ local function raise_total(task, run, total)
   if total > before then set_budget_field(task, run, total) end
   return math.max(0, total - before)
 end
+
+return {
+  budget_field = budget_field,
+  set_budget_field = set_budget_field,
+  raise_total = raise_total,
+}

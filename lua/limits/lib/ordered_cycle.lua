@@ -4,13 +4,14 @@ limits/lib/ordered_cycle: detects deadlocks between tasks under an ordered limit
 Under an ordered limit, a task cannot start until all earlier tasks with the same key have ended. So
 a task that waits for a later task with its own key would wait forever.
 
-flows/lib/cycle cannot find this deadlock, because it follows edges, and the order is not stored as
+tasks/lib/cycle cannot find this deadlock, because it follows edges, and the order is not stored as
 edges. This search starts at the awaited tasks, and visits the tasks that they wait for in turn. It
 stays on this shard, and gives up after a hundred tasks.
 ]]
---- @include lib/work
---- @include limits/lib/ordered_keys
---- @include tasks/lib/record
+--- @import spend_work from lib/work
+--- @import ordered_key_of from limits/lib/ordered_keys
+--- @import has_ended, has_flag, load_record, option from tasks/lib/record
+
 -- Returns the IDs of the tasks that a task is waiting for. If it is waiting for its turn under an
 -- ordered limit, also returns the limiter's name.
 local function awaited_ids(task, get_wait)
@@ -70,3 +71,5 @@ local function find_path_through_keys(waiter, others, get_wait)
   end
   return nil
 end
+
+return { find_path_through_keys = find_path_through_keys }

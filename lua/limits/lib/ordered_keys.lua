@@ -15,10 +15,10 @@ ends. All ordered tasks live on shard 0, so that one script can decide which is 
 A task may already exist when its limit becomes ordered, or when a worker first declares its limits.
 Such a task is inserted afterwards, by its creation time. When a limit stops being ordered, the
 places are ignored but kept, so they are still correct if ordering is turned on again.
-
-This file includes no other limits library, to keep it cheap for scripts that create tasks.
 ]]
---- @include tasks/lib/record
+--- @import is_started_by_owner from lib/features
+--- @import add_flag, has_flag, save_record from tasks/lib/record
+
 -- Iterates over the limiter names in a spec line or an options string.
 local function named_limiters(spec)
   return string.gmatch(string.match(spec, ' ' .. OPTION.LIMITS .. '=([^ ]+)') or '', '[^,]+')
@@ -49,7 +49,7 @@ local function find_shard_obstacle(spec)
   if string.find(spec, ' ' .. OPTION.UNIQUE .. '=', 1, true) then
     return 'its unique key chooses its shard. Leave out unique, or use one shard'
   end
-  if string.find(spec, ' [' .. OPTION.SCHEDULE .. OPTION.PLAN .. ']=') then
+  if string.find(spec, ' ' .. OPTION.SCHEDULE .. '=', 1, true) or is_started_by_owner(spec) then
     return 'its schedule or plan chooses its shard. Start another task that enqueues this one'
   end
   if string.sub(KEYS[1], -4) ~= '.0}:' then
@@ -102,7 +102,7 @@ end
 local function give_late_place(task, limiter, is_idle)
   local created_ms = tonumber(string.sub(task.id, 1, LENGTH.TIME), 32) or 0
   -- Prefer `since`, which is the creation time as long as the record is unchanged. The time in a
-  -- spawned task's ID is its parent's creation time; see complete_child in tasks/lib/spawn.
+  -- spawned task's ID is its parent's creation time; see complete_child in journal/lib/spawn.
   if task.version == 1 and task.since ~= '0' then created_ms = tonumber(task.since) end
   local score = string.format('%.0f', 1000 * created_ms)
   add_places(KEYS[1] .. 'limit-order:' .. limiter, score, task.id)
@@ -113,5 +113,15 @@ local function give_late_place(task, limiter, is_idle)
     redis.call('ZADD', KEYS[1] .. 'permits:' .. limiter, string.format('%.0f', created_ms), task.id)
     add_flag(task, FLAG.HOLDS_PERMITS)
   end
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
 end
+
+return {
+  named_limiters = named_limiters,
+  find_ordered_keys = find_ordered_keys,
+  find_order_refusal = find_order_refusal,
+  ordered_key_of = ordered_key_of,
+  add_places = add_places,
+  has_place = has_place,
+  give_late_place = give_late_place,
+}

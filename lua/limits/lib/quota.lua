@@ -9,8 +9,9 @@ For a token bucket, STRING spent:<limiter> is "<units> <at_ms> <full_ms>": the u
 `at_ms`, and when the bucket was last full. For a fixed window, it is the units spent in this
 period. The key expires when the whole quota is available again.
 ]]
---- @include lib/clock
---- @include lib/clock_gap
+--- @import now from lib/clock
+--- @import as_past_ms from lib/clock_gap
+
 local quota = {}
 
 -- Returns the units currently in use, and the last time that the whole quota was available.
@@ -50,11 +51,11 @@ function quota.take(limiter, limit, units, taken_ms)
   local spent, full_ms = quota.spent(limiter, limit)
   if units == 0 or units < 0 and taken_ms < full_ms then return false end
   spent = math.max(0, spent + units)
-  -- Use SET instead of INCRBYFLOAT, which can trigger a buffer overflow in Redis 6.2 when it
-  -- follows a longer command.
   local text = string.gsub(string.format('%.6f', spent), '%.?0+$', '')
   if limit.refills then text = string.format('%s %.0f %.0f', text, now, full_ms) end
   local expires_ms = string.format('%.0f', back_at(limit, spent))
   redis.call('SET', KEYS[1] .. 'spent:' .. limiter, text, 'PXAT', expires_ms)
   return true
 end
+
+return quota

@@ -10,8 +10,9 @@ If the key belongs to an ordered limit, the task is inserted into that key's ord
 time. While the key is still unknown, limits/lib/ordered_waiting lets no younger task of any ordered
 key start.
 ]]
---- @include limits/lib/ordered_keys
---- @include tasks/lib/replace_spec
+--- @import give_late_place, ordered_key_of from limits/lib/ordered_keys
+--- @import replace_spec, spec_of, with_option from tasks/lib/replace_spec
+
 -- Replaces a task's limit templates, such as "account:{account}", with the filled-in `limits`. The
 -- caller must release the task's permits first, and write the record afterwards.
 local function set_filled_limits(task, limits)
@@ -25,3 +26,5 @@ local function set_filled_limits(task, limits)
   local ordered_key, refusal = ordered_key_of(task)
   if ordered_key and not refusal then give_late_place(task, ordered_key, true) end
 end
+
+return { set_filled_limits = set_filled_limits }

@@ -1,8 +1,9 @@
 --[[
 limits/lib/update_budget: changes and reads the budget of a task and its descendants.
 ]]
---- @include tasks/lib/record
---- @include limits/lib/budget
+--- @import budget_field, raise_total, set_budget_field from limits/lib/budget
+--- @import format_record, load_record, option from tasks/lib/record
+
 -- Charges a run's spending to a task's budget; see limits/update_budget for the arguments and the
 -- reply. If `field` is "cap", sets the budget's cap to `units` instead.
 local function update_budget(id, field, units)
@@ -26,3 +27,5 @@ local function update_budget(id, field, units)
   local cap, spent = unpack(redis.call('HMGET', KEYS[1] .. 'budget:' .. id, 'cap', 'spent'))
   return { cap or option(task, OPTION.BUDGET), spent or '0' }
 end
+
+return { update_budget = update_budget }

@@ -4,11 +4,13 @@ memory/lib/memory_add: stores one entry, for memory/add and the scripts that tak
 In these functions, `addition` is a table of memory/add's arguments, keyed by name. `state` is an
 entry's metadata, as described in memory/lib/memory.
 ]]
---- @include memory/lib/memory
+--- @import now, now_us from lib/clock
+--- @import memory/lib/memory as memory
+
 -- stylua: ignore
 local ADDITION_FIELDS = {
   'nonce', 'id', 'body', 'namespace', 'scope', 'type', 'importance', 'tags', 'ttl_ms',
-  'supersedes', 'tier_max', 'bytes_max', 'tags_max',
+  'supersedes', 'tier_max', 'bytes_max', 'tags_max', 'former_id',
 }
 
 -- Reads the arguments of memory/add, starting at arguments[first], into a table keyed by name.
@@ -95,17 +97,25 @@ local function merged_tags(state, addition)
   return tags
 end
 
+-- Returns how much of each limit a new entry may fill. The last tenth is closed to a tenant that
+-- holds more than a tenth of the memory, so that one tenant cannot lock the others out.
+local function allowed_share(scope)
+  local tenant = memory.tenant_field(scope)
+  return tenant and memory.total(tenant) > memory.total('size') / 10 and 0.9 or 1
+end
+
 -- Returns the error reply if these tags, tier and size would exceed a limit, or else nil.
 local function limit_refusal(addition, state, tags, tier, bytes, has_body)
   if #tags > tonumber(addition.tags_max) then return { 'tags' } end
+  local share = allowed_share(addition.scope)
   if tier ~= state.tier then
-    local too_many = redis.call('ZCARD', memory.root .. tier) >= tonumber(addition.tier_max)
+    local too_many = redis.call('ZCARD', memory.root .. tier) >= share * addition.tier_max
     local own_bytes = state.counted and state.counted.bytes or 0
-    local too_large = memory.total('bytes') - own_bytes + bytes > tonumber(addition.bytes_max)
+    local too_large = memory.total('bytes') - own_bytes + bytes > share * addition.bytes_max
     if too_many or too_large then return { 'full', tier } end
   end
   local grows = not has_body or #table.concat(tags, ',') > #state.tags
-  if grows and not memory.fits(#addition.body, 1) then
+  if grows and not memory.fits(#addition.body + (1 - share) * memory.limit(), 1) then
     return { 'maxmemory', memory.limit(), tier }
   end
   return nil
@@ -169,6 +179,7 @@ local function add_entry(addition)
   -- on a script's first write, so starting with a deletion would bypass the limit.
   redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0)
   local state, old = load_states(addition)
+  if not state and memory.live(addition.former_id) then return { 'former' } end
   local refusal = supersede_refusal(addition, old)
   if refusal then return refusal end
   local ttl_ms = tonumber(addition.ttl_ms)
@@ -194,3 +205,5 @@ local function add_entry(addition)
   memory.keep_result(addition.nonce, new)
   return added_reply(addition, new, state, stored_body)
 end
+
+return { ADDITION_FIELDS = ADDITION_FIELDS, read_addition = read_addition, add_entry = add_entry }

@@ -27,3 +27,5 @@ function item_events.add_for_task(item_task, event_kind, holder, blockers_json)
   words[#words + 1] = blockers_json
   item_events.add(plan_name, table.concat(words, ' '))
 end
+
+return item_events

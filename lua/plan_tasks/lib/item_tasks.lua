@@ -3,8 +3,8 @@ plan_tasks/lib/item_tasks: records which task was started for an item of a plan.
 
 HASH plan-item-tasks:<plan> has these fields, where <id> is a task ID:
   item:<item>      the item's *entry*: "<id> <name> <estimate_ms> <hashes> <incarnation>"
-  <id>             the task's outcome, or "" until it has ended; see store_plan_outcome of
-                   tasks/lib/finalize_task
+  <id>             the task's outcome, or "" until it has ended; see on_end of
+                   plan_tasks/lib/plan_hooks
   item-of:<id>     the task's item, see plan_tasks/lib/item_events
   cost:<id>        the units that the task has spent, see plan_tasks/lib/item_cost
   detached:<item>  "1" if plan_tasks/detach unlinked the item's task, which shows that the entry is
@@ -26,6 +26,8 @@ expired.
 
 coordq/coordination/plans/tasks/calls.py parses an item's stored task data by position.
 ]]
+--- @import is_unfinished from tasks/lib/record
+
 local function item_tasks_key(plan)
   return KEYS[1] .. 'plan-item-tasks:' .. plan
 end
@@ -39,11 +41,6 @@ end
 local function item_task_of(plan, item)
   local entry = redis.call('HGET', item_tasks_key(plan), 'item:' .. item)
   if entry then return string.sub(entry, 1, LENGTH.ID), entry end
-end
-
-local function is_unfinished(id)
-  local letter = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 0)
-  return type(letter) == 'string' and string.find(letter, '[' .. STATES.UNFINISHED .. ']') ~= nil
 end
 
 -- Returns the key that marks a plan item as removed. The key contains the ID of the edit that added
@@ -92,3 +89,13 @@ local function store_item_task(plan, item, entry, now_ms)
   local score = math.max(now_ms * 1000, last + 1)
   redis.call('ZADD', starts_key(plan), string.format('%.0f', score), item)
 end
+
+return {
+  item_tasks_key = item_tasks_key,
+  starts_key = starts_key,
+  item_task_of = item_task_of,
+  removed_key = removed_key,
+  refuse_start = refuse_start,
+  remember_task = remember_task,
+  store_item_task = store_item_task,
+}

@@ -12,6 +12,8 @@ ends. HASH plan:<plan> has these fields for it:
   sleeper            the ID of the driver to wake at the next change. It is set just before the
                      driver snoozes, and deleted when the driver is woken
 ]]
+--- @import wake_snoozed from tasks/lib/wake_snoozed
+
 local function note_plan_change(plan_name)
   local plan_key = KEYS[1] .. 'plan:' .. plan_name
   local driver, sleeper = unpack(redis.pcall('HMGET', plan_key, 'driver', 'sleeper'))
@@ -19,6 +21,7 @@ local function note_plan_change(plan_name)
   redis.pcall('HINCRBY', plan_key, 'changes', 1)
   if not sleeper then return end
   redis.call('HDEL', plan_key, 'sleeper')
-  --- @include plan_tasks/lib/wake_driver
-  wake_driver(sleeper)
+  wake_snoozed(sleeper)
 end
+
+return { note_plan_change = note_plan_change }

@@ -12,7 +12,9 @@ the expiry.
 An expired plan is kept while the parent task of one of its drivers still needs the plan. That check
 is in coordq/work/worker/plan_cleanup.py, because a script cannot read tasks on other shards.
 ]]
---- @include plans/lib/plan
+--- @import now from lib/clock
+--- @import plan_number, whole from plans/lib/plan
+
 local function retention_ms(plan)
   local DEFAULT_MS = 3 * 86400000
   return plan_number(plan, 'retention', DEFAULT_MS)
@@ -22,3 +24,5 @@ local function start_retention(name, plan)
   redis.call('HSET', plan.key, 'finished_at', whole(now))
   redis.call('ZADD', KEYS[1] .. 'plans:finished', whole(now + retention_ms(plan)), name)
 end
+
+return { retention_ms = retention_ms, start_retention = start_retention }

@@ -29,7 +29,8 @@ HASH plan:<name> has these fields:
 A position is the id of a stream entry. It ends with the time in microseconds, so that a server
 which lost entries in a failover does not reuse their positions.
 ]]
---- @include lib/clock
+--- @import now, now_us from lib/clock
+
 local CONFLICT_IDS_MAX = 100000
 local TRIM_LEASE_MS = 3000
 
@@ -67,3 +68,13 @@ local function append_delta(plan, last, delta)
   local stream_id = whole(number) .. '-' .. whole(now_us)
   return redis.call('XADD', plan.deltas_key, stream_id, DELTA_FIELD.DELTA, delta)
 end
+
+return {
+  CONFLICT_IDS_MAX = CONFLICT_IDS_MAX,
+  TRIM_LEASE_MS = TRIM_LEASE_MS,
+  load_plan = load_plan,
+  whole = whole,
+  plan_number = plan_number,
+  last_position = last_position,
+  append_delta = append_delta,
+}

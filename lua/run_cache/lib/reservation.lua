@@ -53,3 +53,5 @@ function reservation.handed_over_at(id, process)
   local is_current = offered and offered == tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', id))
   return is_current and offered - reservation.TTL_MS or nil
 end
+
+return reservation

@@ -43,7 +43,9 @@ These ZSETs list session IDs:
 
 coordq/fleet/bus/sessions/model.py parses participants and transcript entries by position.
 ]]
---- @include bus/lib/group
+--- @import now, now_text from lib/clock
+--- @import mark_unread from bus/lib/group
+
 local SESSION_FIELDS = {
   'state',
   'why',
@@ -281,3 +283,26 @@ local function remove_from_session(id, name)
     redis.call('UNLINK', KEYS[1] .. 'bus:marker:' .. group)
   end
 end
+
+return {
+  TO_ALL = TO_ALL,
+  TO_NOBODY = TO_NOBODY,
+  session_stream = session_stream,
+  count_sessions = count_sessions,
+  load_session = load_session,
+  participants_of = participants_of,
+  is_participant = is_participant,
+  write_participant = write_participant,
+  touch_session = touch_session,
+  add_turn = add_turn,
+  add_notice = add_notice,
+  pass_turn = pass_turn,
+  close_session = close_session,
+  close_after_last_turn = close_after_last_turn,
+  record_if_question_failed = record_if_question_failed,
+  close_if_speaker_failed = close_if_speaker_failed,
+  close_if_over = close_if_over,
+  join_refusal = join_refusal,
+  add_participant = add_participant,
+  remove_from_session = remove_from_session,
+}

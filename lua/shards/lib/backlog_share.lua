@@ -25,3 +25,5 @@ local function set_share(name, ...)
   local text = string.format('%.0f %.0f %.0f %.0f', ...)
   redis.call('HSET', KEYS[1] .. 'queue:' .. name, 'share', text)
 end
+
+return { get_share = get_share, set_share = set_share }

@@ -17,7 +17,8 @@ last one. A stored number that is decades ahead is corrupt, and is ignored.
 
 coordq/work/tasks/shards/calls.py reads the outbox entries in Python.
 ]]
---- @include lib/clock
+--- @import now, now_us from lib/clock
+
 -- Adds an outbox entry. `to` is a shard number, or a task ID, whose characters 10 and 11 encode the
 -- shard.
 local function send_to_shard(to, ...)
@@ -38,3 +39,5 @@ local function is_on_other_shard(id)
   local shard = tonumber(string.sub(id, 10, 11), 32)
   return shard ~= nil and shard ~= tonumber(string.match(KEYS[1], '(%d+)}:$'))
 end
+
+return { send_to_shard = send_to_shard, is_on_other_shard = is_on_other_shard }

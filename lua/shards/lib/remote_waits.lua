@@ -15,11 +15,12 @@ entry.
 To find dependency cycles, the outbox entry `probe` follows the chain of waiting tasks from shard to
 shard. STRING probed:<search><id> records that a search has visited a task.
 
-tasks/lib/suspend loads this file on demand. shards/apply_outbox handles the entries.
+shards/apply_outbox handles the entries.
 ]]
---- @include flows/lib/cycle
---- @include shards/lib/outbox
---- @include lib/clock
+--- @import now, now_us from lib/clock
+--- @import send_to_shard from shards/lib/outbox
+--- @import begin_long_search from tasks/lib/cycle
+
 -- Asks the shard of the awaited task `parent` to report when that task ends. `again` is "1" if this
 -- repeats an earlier request.
 local function watch(child, parent, edge, again)
@@ -77,3 +78,10 @@ local function probe_sender(behind, search)
     send_to_shard(child, 'probe', child, table.concat(path, ' ') .. behind, search)
   end
 end
+
+return {
+  add_remote = add_remote,
+  take_remote = take_remote,
+  check_remote = check_remote,
+  probe_sender = probe_sender,
+}

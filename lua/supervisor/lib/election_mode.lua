@@ -12,11 +12,12 @@ HASH store-binding records the choice on each shard:
   forced       set if an operator has made the shard writable, until there is a majority again
   unbound      when an operator last chose lease mode, in microseconds since 1970
 
-Shard 0 keeps a copy of the fleet's settings from the store, and has two more fields:
+Shard 0 keeps a copy of the fleet's settings from the store, and has three more fields:
   copying      the version of the settings for which a copy was last started
   copied       the version that was last copied completely
+  announced    the URL of the store that `client.consensus` uses, even if no supervisor does
 ]]
-local BINDING_KEY = KEYS[1] .. 'store-binding'
+--- @import BINDING_KEY from lib/epoch
 
 -- Returns a WRONGSTORE error if the shard is bound to a store other than `id`, and otherwise nil. A
 -- caller without a consensus store passes ''.
@@ -32,3 +33,5 @@ local function binding_number(field)
     tonumber(string.match(redis.call('HGET', BINDING_KEY, field) or '', '^%d+$') or '0')
   return number < 2 ^ 53 and number or 0
 end
+
+return { wrong_store_error = wrong_store_error, binding_number = binding_number }

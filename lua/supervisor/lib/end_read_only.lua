@@ -12,3 +12,5 @@ local function end_read_only(kind)
   redis.call('DEL', KEYS[1] .. 'read-only')
   return true
 end
+
+return { end_read_only = end_read_only }

@@ -1,7 +1,7 @@
 --[[
 supervisor/lib/leader: registers supervisors, and records which of them is the leader.
 
-All of this library's keys are on shard 0.
+All of this module's keys are on shard 0.
 
 STRING leader is "<name> <epoch> <since_ms> <settings>". It expires with the leader's lease.
 
@@ -9,8 +9,9 @@ Two keys outlast the lease. STRING last-leader names the winner of the last elec
 the word "resigned" if that supervisor has stepped down. STRING leader-seen is the time at which a
 leader last took or renewed its lease.
 ]]
---- @include lib/clock
---- @include lib/leader_event
+--- @import now from lib/clock
+--- @import add_leader_event from lib/leader_event
+
 local FORGOTTEN_MS = 3600000
 local KEPT_LEASES = 4
 
@@ -52,3 +53,10 @@ local function announce_leader(name, epoch)
   add_leader_event(epoch, 'leader-elected', name, 'leads' .. describe_predecessor(name))
   redis.call('SET', KEYS[1] .. 'last-leader', name)
 end
+
+return {
+  get_leader = get_leader,
+  list_supervisor = list_supervisor,
+  note_leading = note_leading,
+  announce_leader = announce_leader,
+}

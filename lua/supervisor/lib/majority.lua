@@ -4,10 +4,11 @@ supervisor/lib/majority: records that a majority of the consensus store's member
 If the shard had become read-only for lack of a majority, it becomes writable again. See
 supervisor/report_majority.
 ]]
---- @include lib/clock
---- @include lib/leader_event
---- @include supervisor/lib/election_mode
---- @include supervisor/lib/end_read_only
+--- @import now from lib/clock
+--- @import BINDING_KEY from lib/epoch
+--- @import add_leader_event from lib/leader_event
+--- @import end_read_only from supervisor/lib/end_read_only
+
 local function note_majority(who, valid_ms)
   redis.call('HSET', BINDING_KEY, 'majority', string.format('%.0f', now + valid_ms))
   redis.call('HDEL', BINDING_KEY, 'forced')
@@ -16,3 +17,5 @@ local function note_majority(who, valid_ms)
     add_leader_event('0', 'writable', 'fleet', detail)
   end
 end
+
+return { note_majority = note_majority }

@@ -26,3 +26,5 @@ local function scan_fleet(cursors)
   end
   return next(cursors) and cjson.encode(cursors) or '', pages
 end
+
+return { scan_fleet = scan_fleet }

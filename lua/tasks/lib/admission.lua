@@ -1,7 +1,7 @@
 --[[
 tasks/lib/admission: decides whether a task may enter its queue.
 
-These libraries call `admit` before they put a task into a queue:
+These modules call `admit` before they put a task into a queue:
 
   tasks/lib/create_tasks    for enqueues, spawns, schedules and plans
   flows/lib/add_flow_tasks  for flow nodes and other tasks with dependencies
@@ -35,8 +35,13 @@ With several shards, each shard has a share of a queue's capacity. A shard whose
 cannot tell whether the whole queue is full, so it returns ENQUEUED.NO_ROOM. The client then checks
 the other shards. If they are full too, it calls again with on_full set to reject-now or shed-now.
 ]]
---- @include lib/clock
---- @include tasks/lib/queue
+--- @import now from lib/clock
+--- @import find_order_refusal, find_ordered_keys from limits/lib/ordered_keys
+--- @import get_share from shards/lib/backlog_share
+--- @import backlog_of from tasks/lib/backlog
+--- @import get_queue_settings from tasks/lib/queue
+--- @import tasks/lib/unique_keys as unique_keys
+
 -- How this call handles a full queue. begin_admission sets these variables.
 local on_full, has_asked_other_shards, make_room
 local room_left -- Maps each queue name to its remaining capacity, as returned by room_in.
@@ -45,17 +50,8 @@ local room_left -- Maps each queue name to its remaining capacity, as returned b
 -- fit, so that they cannot overtake the first task.
 local waiting_keys
 local has_ordered_limits
-local unique_keys_module
 
--- Creates the unique key module on first use, since few calls need it.
-local function get_unique_keys()
-  if unique_keys_module then return unique_keys_module end
-  --- @include tasks/lib/unique_keys
-  unique_keys_module = make_unique_keys()
-  return unique_keys_module
-end
-
--- Resets this library's state, discarding the decisions of earlier `admit` calls. `mode` is the
+-- Resets this module's state, discarding the decisions of earlier `admit` calls. `mode` is the
 -- on_full argument of tasks/enqueue. To shed tasks from a full queue, pass shed_for_room
 -- (tasks/lib/shed) as `room_maker`.
 local function begin_admission(mode, room_maker)
@@ -64,7 +60,7 @@ local function begin_admission(mode, room_maker)
   make_room = room_maker
   room_left = {}
   waiting_keys = {}
-  unique_keys_module = nil
+  if is_loaded(unique_keys) then unique_keys.reset() end
 end
 
 -- Sets `candidate.ordered_key` if the tasks have an ordered limit, or `candidate.refusal` if they
@@ -73,7 +69,6 @@ local function prepare_candidate(candidate)
   if not string.find(candidate.stored_spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then return end
   has_ordered_limits = has_ordered_limits or redis.call('EXISTS', KEYS[1] .. 'ordered-limits')
   if has_ordered_limits == 0 then return end
-  --- @include limits/lib/ordered_keys
   local keys = find_ordered_keys(candidate.stored_spec)
   local reason = #keys > 0 and find_order_refusal(candidate.stored_spec, keys)
   if reason then
@@ -91,7 +86,6 @@ local function room_in(queue)
   local settings = on_full ~= 'force' and get_queue_settings(queue)
   left = false
   if settings and settings.bounded then
-    --- @include shards/lib/backlog_share
     local tasks, bytes = backlog_of(queue)
     local share = get_share(queue)
     local bounds = share or { tasks = settings.high, bytes = settings.max_bytes }
@@ -137,8 +131,8 @@ local function admit(candidate, id, size, args)
 
   local holder, effect
   if unique then
-    holder, effect = get_unique_keys().find_holder(candidate, id)
-    if effect == 'refuse' then return get_unique_keys().refusal(candidate, holder) end
+    holder, effect = unique_keys.find_holder(candidate, id)
+    if effect == 'refuse' then return unique_keys.refusal(candidate, holder) end
   end
 
   local replaced = effect == 'replace' and holder
@@ -151,17 +145,17 @@ local function admit(candidate, id, size, args)
   if refusal then return refusal end
 
   if replaced then
-    get_unique_keys().replace(holder, candidate, id, size, args)
+    unique_keys.replace(holder, candidate, id, size, args)
     return ENQUEUED.DUPLICATE .. holder.id
   end
-  if unique then get_unique_keys().take(candidate, id, size, holder) end
+  if unique then unique_keys.take(candidate, id, size, holder) end
   return nil
 end
 
 -- Writes the decisions of `admit` to Redis: which tasks now hold unique keys, and which existing
 -- tasks get new arguments and options.
 local function write_admissions()
-  if unique_keys_module then unique_keys_module.write() end
+  if is_loaded(unique_keys) then unique_keys.write() end
 end
 
 local function queue_full_reply(name)
@@ -170,12 +164,28 @@ local function queue_full_reply(name)
   return { 'full', name, tasks, settings.high, bytes, settings.max_bytes }
 end
 
+-- Returns whether this call creates no task at all if one does not fit.
+local function rejects_when_full()
+  return on_full == 'reject'
+end
+
 -- Handles a full queue. Returns the "full" reply if the call is rejected, or a false value if the
 -- caller should wait and retry.
 local function reject_or_wait(queue)
   if on_full == 'reject' then return not room_left[queue].may_grow and queue_full_reply(queue) end
   -- Record that a producer is waiting for room. Scripts that free capacity wake producers only if
-  -- this timestamp is recent; see tasks/lib/queue.
+  -- this timestamp is recent; see tasks/lib/backlog.
   redis.call('HSET', KEYS[1] .. 'queue:' .. queue, 'wanted', now)
   return nil
 end
+
+return {
+  begin_admission = begin_admission,
+  prepare_candidate = prepare_candidate,
+  room_in = room_in,
+  admit = admit,
+  write_admissions = write_admissions,
+  queue_full_reply = queue_full_reply,
+  rejects_when_full = rejects_when_full,
+  reject_or_wait = reject_or_wait,
+}

@@ -2,14 +2,15 @@
 tasks/lib/cancel: cancels a task at once, or asks its worker to stop it.
 
 The tasks that the cancelled task has spawned are cancelled by tasks/lib/retention.
-
-tasks/lib/finalize_task includes this file, and defines the functions end_task and
-remove_from_backlog that it uses.
 ]]
---- @include lib/event
---- @include tasks/lib/finalize_task
---- @include tasks/lib/record
---- @include tasks/lib/retention
+--- @import add_event from lib/event
+--- @import history/lib/runs as task_runs
+--- @import tasks/lib/clean_up_run as clean_up_run
+--- @import drop_task, end_task, reason_json, remove_from_backlog from tasks/lib/finalize_task
+--- @import change_counter from tasks/lib/queue
+--- @import add_flag, has_flag, save_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
+
 -- Tells a running task's worker to stop it, through the worker's inbox. Heartbeats also check SET
 -- cancels, in case that message is lost.
 local function request_cancel(task, reason, is_ended)
@@ -30,7 +31,7 @@ local function cancel_task(task, reason, is_forced)
     if task.state == STATE.RUNNING then
       redis.call('ZREM', KEYS[1] .. 'lease', task.id .. '|' .. task.fence)
       change_counter(task.queue, 'running', -1)
-      get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
+      task_runs.note_run(task, task_runs.release_of(task.worker))
       request_cancel(task, 'lost', true)
       -- Reset the fencing token, so that tasks/finish answers the worker with "stale". With the
       -- same token it would answer "duplicate", as if it had stored the worker's result.
@@ -49,18 +50,20 @@ local function cancel_task(task, reason, is_forced)
   if task.state == STATE.RUNNING then
     if not has_flag(task, FLAG.CANCEL_REQUESTED) then
       add_flag(task, FLAG.CANCEL_REQUESTED)
-      redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+      save_record(task)
       add_event(task.id, 'cancelling', task, reason)
-      if has_flag(task, FLAG.NEEDS_OTHERS) then get_retention().cancel_children(task) end
+      if has_flag(task, FLAG.NEEDS_OTHERS) then retention.cancel_children(task) end
     end
     request_cancel(task, reason)
     return { 'requested', task.worker }
   end
-  if has_journal and get_clean_up_run().begin(task, FLAG.CANCEL_REQUESTED, reason) then
-    if has_flag(task, FLAG.NEEDS_OTHERS) then get_retention().cancel_children(task) end
+  if has_journal and clean_up_run.begin(task, FLAG.CANCEL_REQUESTED, reason) then
+    if has_flag(task, FLAG.NEEDS_OTHERS) then retention.cancel_children(task) end
     return { 'cleans-up', task.state }
   end
   remove_from_backlog(task)
   end_task(task, STATE.CANCELLED, reason_json('cancelled', reason), reason)
   return { 'cancelled' }
 end
+
+return { request_cancel = request_cancel, cancel_task = cancel_task }

@@ -17,12 +17,14 @@ HASH checkpoint:<id>, which exists while the record has FLAG.HAS_CHECKPOINT:
                  resume this task
   signals        JSON: signal name -> the number of the last stored signal received, see
                  tasks/lib/signal_queue
+  first_requests JSON: the first approval request of each key, see tasks/resolve_approval
   stopped_wait   the wait that a cancellation or timeout interrupted, until the task has cleaned up
   o:<step>       set if the step has emitted output, see tasks/emit
 
-coordq/work/tasks/journal/saved_state.py parses the lines of `state` by position.
+coordq/work/journal/saved_state.py parses the lines of `state` by position.
 ]]
---- @include tasks/lib/record
+--- @import add_flag, has_flag, remove_flag from tasks/lib/record
+
 local function has_checkpoint(task)
   return has_flag(task, FLAG.HAS_CHECKPOINT)
 end
@@ -44,3 +46,9 @@ local function delete_checkpoint(task)
   redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id)
   remove_flag(task, FLAG.HAS_CHECKPOINT)
 end
+
+return {
+  has_checkpoint = has_checkpoint,
+  save_checkpoint = save_checkpoint,
+  delete_checkpoint = delete_checkpoint,
+}

@@ -1,13 +1,12 @@
 --[[
 tasks/lib/claim_holder: finds out who holds a claim, reading only the start of the task's record.
 ]]
+--- @import load_head from tasks/lib/record
+
 -- Returns the fencing token and the holder of a running task, or nil.
 local function read_holder(id)
-  local text = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 511)
-  return string.match(
-    type(text) == 'string' and text or '',
-    '^' .. STATE.RUNNING .. '%d+ (%d+) %d+ %d+ %d+ ([^ \n]+)'
-  )
+  local task = load_head(id)
+  if task and task.state == STATE.RUNNING then return task.fence, task.worker end
 end
 
 -- Returns the name of the process or outside agent that holds a claim ("id|fence"), or nil. The
@@ -18,3 +17,5 @@ local function holder_of(member)
   local worker = string.match(holder, '^([^/]+)/')
   return holder, worker and redis.call('ZSCORE', KEYS[1] .. 'workers', worker) and true
 end
+
+return { read_holder = read_holder, holder_of = holder_of }

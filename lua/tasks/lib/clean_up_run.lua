@@ -12,19 +12,18 @@ The field cancel_reason of journal:<id> keeps the reason for a cancellation unti
 
 A task that is cleaning up has FLAG.CLEANS_UP. It may run several times, for example to retry a
 step, until the timer DUE.TOTAL_TIMEOUT fires five minutes later. For the worker's side, see
-coordq/work/handlers/replay/errors/cancellation.py.
-
-tasks/lib/finalize_task loads this file on demand, in get_clean_up_run().
+coordq/work/replay/errors/cancellation.py.
 
 coordq/work/worker/child/backend/context_backend.py also checks whether a clean-up run is needed, so
 change both together.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/finalize_task
---- @include tasks/lib/checkpoints
---- @include tasks/lib/make_ready
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import save_checkpoint from tasks/lib/checkpoints
+--- @import end_task, reason_json, remove_from_backlog from tasks/lib/finalize_task
+--- @import make_ready from tasks/lib/make_ready
+--- @import add_flag, enter_state, has_flag, option, save_record from tasks/lib/record
+
 local clean_up_run = {}
 
 function clean_up_run.is_needed(task)
@@ -71,12 +70,10 @@ function clean_up_run.begin(task, flag, reason)
   end
   if task.state ~= STATE.READY then
     remove_from_backlog(task)
-    task.state = STATE.READY
-    task.version = task.version + 1
-    task.since = now
+    enter_state(task, STATE.READY)
     make_ready(task, true)
   end
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
   add_event(task.id, 'cancelling', task, reason)
   return true
 end
@@ -130,3 +127,5 @@ function clean_up_run.after_run(task, kind, report)
   local is_complete = no_steps_remain or (not steps_remain and kind ~= OUTCOME.FAILED)
   clean_up_run.finish(task, is_complete)
 end
+
+return clean_up_run

@@ -7,8 +7,9 @@ due, and running tasks are in ZSET lease.
 Index entries can be stale, so each is checked against the task's record. A task may also appear in
 a ready list more than once, and must be counted only once.
 ]]
---- @include tasks/lib/make_ready
---- @include tasks/lib/record
+--- @import task_bytes from tasks/lib/make_ready
+--- @import parse_record from tasks/lib/record
+
 -- Returns a fingerprint of a queue's counters, which changes whenever one of its tasks changes
 -- state. The fingerprint never returns to an earlier value, because it includes totals that only
 -- grow, such as `started`.
@@ -70,3 +71,5 @@ local function each_in_state(members, state, each)
     if task and task ~= 'foreign' and task.state == state then each(task) end
   end
 end
+
+return { queue_token = queue_token, each_ready = each_ready, each_in_state = each_in_state }

@@ -10,14 +10,24 @@ The records are first collected in memory, and then written with one MSETNX. MSE
 already exists, as when a client retries a call. The records are then collected again, without the
 existing tasks.
 ]]
---- @include lib/event
---- @include tasks/lib/admission
---- @include tasks/lib/ready_lists
---- @include tasks/lib/given_id
---- @include tasks/lib/keep_budgets
---- @include tasks/lib/timers
---- @include lib/clock
---- @include tasks/lib/queue
+--- @import now from lib/clock
+--- @import add_event, write_events from lib/event
+--- @import declared_spec, read_declarations from catalog/lib/declared_spec
+--- @import append_places from limits/lib/append_places
+--- @import comparable_rank from limits/lib/comparable_rank
+--- @import admit, begin_admission, prepare_candidate, reject_or_wait from tasks/lib/admission
+--- @import rejects_when_full, write_admissions from tasks/lib/admission
+--- @import is_same_request from tasks/lib/given_id
+--- @import keep_budgets from tasks/lib/keep_budgets
+--- @import ready_list_of from tasks/lib/make_ready
+--- @import gone_marker from tasks/lib/mark_gone
+--- @import tasks/lib/provisional_digest as provisional_digest
+--- @import push_ready from tasks/lib/push_ready
+--- @import change_counter, get_queue_settings, write_counters from tasks/lib/queue
+--- @import route_of from tasks/lib/ready_lists
+--- @import option, parse_record from tasks/lib/record
+--- @import set_timers from tasks/lib/timers
+
 -- collect_all fills the following variables with the data to write and the reply to return.
 local new_records, large_args -- keys and values for MSET
 local reply
@@ -51,15 +61,17 @@ local function read_groups(values, at, is_enqueue)
       expires_ms = tonumber(expires_ms),
       total_ms = tonumber(total_ms),
       unique = string.sub(unique, 1, LENGTH.UNIQUE_DIGEST),
-      mode = string.sub(unique, LENGTH.UNIQUE_DIGEST + 1),
+      mode = string.sub(unique, LENGTH.UNIQUE_DIGEST + 1, LENGTH.UNIQUE_DIGEST + 1),
       reply_to = reply_to,
       is_enqueue = is_enqueue,
       values = values,
       first = at + FIELDS,
       last = at + FIELDS + 2 * tonumber(amount) - 1,
     }
+    if #unique > LENGTH.UNIQUE_DIGEST + 1 then group.late_call = string.sub(unique, -LENGTH.ID) end
     if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then
       group.digest = string.match(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
+      group.is_provisional = provisional_digest.take(group) ~= nil
     end
     groups[#groups + 1] = group
     at = group.last + 1
@@ -71,7 +83,6 @@ end
 local function find_gone(groups)
   local gone = {}
   if redis.call('EXISTS', KEYS[1] .. 'gone') == 0 then return gone end
-  --- @include tasks/lib/mark_gone
   local fields_by_key, ids_by_key = {}, {}
   for _, group in ipairs(groups) do
     -- Skip caller-chosen IDs, which may have been reused for a different task. tasks/lib/given_id
@@ -213,10 +224,9 @@ local function collect_all(groups, mode, room_maker, existing)
 end
 
 -- Makes new tasks wait their turn under a limit that runs tasks in order. It applies to `group.ids`
--- from index `first` on. This duplicates add_waiting in limits/lib/limit_state, which would be
--- costly to include for each group.
+-- from index `first` on. This duplicates add_waiting in limits/lib/limit_state, which needs the
+-- parsed record of each task.
 local function hold_back_from(group, first, subject)
-  --- @include limits/lib/comparable_rank
   local is_strict = get_queue_settings(group.queue).strict
   local members = {}
   for i = first, #group.ids do
@@ -233,7 +243,6 @@ end
 -- Appends new tasks to their ordered limiter, which runs its tasks one after another. Only the
 -- limiter's first task goes to a ready list. `subject` holds the task fields for the events.
 local function queue_in_order(group, subject)
-  --- @include limits/lib/append_places
   local had_no_tasks = append_places(group.ordered_key, group.ids) == 0
   if group.delay_ms > 0 then return end
   if had_no_tasks then push_ready(group.queue, group.list, { group.ids[1] }) end
@@ -273,9 +282,6 @@ local function choose_stored_spec(group)
   if not string.find(group.spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then return end
   local task_name = string.match(group.spec, '^[^ ]+ ([^ ]+)')
   if redis.call('EXISTS', KEYS[1] .. 'declaration:' .. task_name) == 0 then return end
-  --- @include catalog/lib/declared_spec
-  --- @include tasks/lib/make_ready
-  --- @include tasks/lib/record
   local spec = declared_spec(group.spec, read_declarations(task_name))
   if not spec then return end
   group.stored_spec = spec
@@ -315,7 +321,7 @@ local function write_groups(groups, mode, room_maker)
   if rejection then return rejection end
   -- This shard's share of the queue is full, though other shards may have room. "reject" is all or
   -- nothing, so create no task and report NO_ROOM for each.
-  if full and on_full == 'reject' then
+  if full and rejects_when_full() then
     for at = 2, #reply do
       reply[at] = ENQUEUED.NO_ROOM
     end
@@ -370,9 +376,20 @@ local function create_tasks(mode, groups, room_maker)
   end
   written = false
   local success, answer = pcall(write_groups, groups, mode, room_maker)
-  if success then return answer end
+  if success then
+    for _, group in ipairs(written and groups or {}) do
+      if group.is_provisional then provisional_digest.remember(group.ids, group.digest) end
+    end
+    return answer
+  end
   undo(groups)
   -- Raise the error, unless an earlier copy of this call has already created all the tasks. Such a
   -- retry must report success, even if its own write failed because Redis is now out of memory.
   return not written and reply_if_created(groups) or error(answer, 0)
 end
+
+return {
+  read_groups = read_groups,
+  reply_if_created = reply_if_created,
+  create_tasks = create_tasks,
+}

@@ -4,7 +4,9 @@ tasks/lib/delete_arguments: deletes the arguments of a task that has succeeded o
 This frees memory. In the task's record, the arguments become null and FLAG.ARGUMENTS_DELETED is
 set. The task can then never run again.
 ]]
---- @include tasks/lib/record
+--- @import adopt_blob, blob_name, owner_of_blob from blobs/lib/adopt
+--- @import add_flag, args_end, format_record, has_flag, option from tasks/lib/record
+
 local function has_open_end_notice(task)
   if not string.find(task.options, END_NOTICE.HEADER, 1, true) then return false end
   local key = KEYS[1] .. 'needed-by:' .. task.id
@@ -37,10 +39,9 @@ end
 -- Lets blobs/sweep delete a task's arguments from the blob store, although the task's record stays.
 -- See adopt_blob in blobs/lib/adopt for the format of `reference`.
 local function release_blob(task, reference)
-  local blob = string.match(reference, '^{ "$blob":"([^"]+)"')
+  local blob = blob_name(reference)
   -- Keep the blob of a flow node, because other nodes may read the same blob.
   if not blob or option(task, OPTION.FLOW) then return end
-  --- @include blobs/lib/adopt
   local NO_TASK = string.rep('0', LENGTH.ID)
   if owner_of_blob(blob) == task.id then adopt_blob(NO_TASK, reference) end
 end
@@ -64,3 +65,10 @@ local function delete_arguments(task)
   end
   return bytes
 end
+
+return {
+  has_open_end_notice = has_open_end_notice,
+  is_django_task = is_django_task,
+  has_spare_arguments = has_spare_arguments,
+  delete_arguments = delete_arguments,
+}

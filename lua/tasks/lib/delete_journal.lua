@@ -4,8 +4,9 @@ tasks/lib/delete_journal: deletes the journal and the output of a succeeded task
 The record and the result stay. The record gets FLAG.JOURNAL_DELETED and FLAG.OUTPUT_DELETED for the
 keys that existed, so that a later reader gets an error instead of an empty answer.
 ]]
---- @include tasks/lib/delete_arguments
---- @include tasks/lib/record
+--- @import has_open_end_notice, is_django_task from tasks/lib/delete_arguments
+--- @import add_flag, format_record, option from tasks/lib/record
+
 local function has_spare_journal(task)
   -- A flow's callback runs again if the flow is retried.
   if task.state ~= STATE.SUCCEEDED or option(task, OPTION.CALLBACK) then return false end
@@ -34,3 +35,5 @@ local function delete_journal(task)
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
   return bytes
 end
+
+return { has_spare_journal = has_spare_journal, delete_journal = delete_journal }

@@ -10,13 +10,14 @@ affected if the application's queues are paused, purged or full. It is never rej
 The ended task's record is retained until the notice has succeeded. The ended task may be retried
 meanwhile, so the notice's arguments also say how it had ended.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/work
---- @include tasks/lib/make_ready
---- @include tasks/lib/needs
---- @include tasks/lib/queue
---- @include tasks/lib/record
+--- @import now, now_text from lib/clock
+--- @import add_event from lib/event
+--- @import spend_work from lib/work
+--- @import encode_ms, make_ready from tasks/lib/make_ready
+--- @import add_need from tasks/lib/needs
+--- @import change_counter from tasks/lib/queue
+--- @import parse_record from tasks/lib/record
+
 -- Returns an unused task ID, built by replacing the timestamp in `id` with the current time.
 local function new_notice_id(id)
   local AFTER_TIME = 10
@@ -63,3 +64,5 @@ local function add_end_notice(task, outcome)
   add_event(notice.id, 'ready', notice)
   spend_work(WORK.PER_TRANSITION)
 end
+
+return { add_end_notice = add_end_notice }

@@ -3,60 +3,60 @@ tasks/lib/finalize_task: ends a task, and cleans up what belongs to it.
 
 end_task is the entry point. It frees the task's permits, unique key and timers, and its position
 under an ordered limit. It then stores the record and the history entry, and notifies waiting
-clients. If a schedule or plan started the task, that is updated too. Updates to dependent tasks and
+clients. The schedule or the owner of the task hears of it too. Updates to dependent tasks and
 flows are deferred: the script must end with flush_changes(), which applies them through
 flows/lib/propagate_completion.
 
 The record of a succeeded or cancelled task lives for its result TTL. A dead letter stays until it
-is requeued, purged, or evicted by tasks/lib/dead_letters. Both stay longer while other tasks need
-them, see tasks/lib/retention.
-
-Including this file also provides the libraries below, so many scripts include nothing else. The
-most used names come from:
-
-  lib/clock               now, now_us
-  lib/event               add_event, write_events
-  lib/work                work_left, spend_work
-  limits/lib/limit_state  get_limits
-  tasks/lib/cancel        cancel_task
-  tasks/lib/make_ready    make_ready, ready_list_of, task_bytes
-  tasks/lib/queue         change_counter, write_counters, get_queue_settings
-  tasks/lib/record        load_record, format_record, option, has_flag, has_ended
-  tasks/lib/retention     get_retention
-  tasks/lib/suspend       get_waits
-
-coordq/coordination/plans/tasks/calls.py parses the string that `store_plan_outcome` writes.
+is requeued or purged; see tasks/lib/dead_letters. Both stay longer while other tasks need them, see
+tasks/lib/retention.
 ]]
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include tasks/lib/checkpoints
---- @include tasks/lib/dead_letters
---- @include tasks/lib/reply_lists
---- @include limits/lib/limit_state
---- @include tasks/lib/output_readers
---- @include tasks/lib/put_backs
---- @include tasks/lib/retention
---- @include lib/clock
---- @include tasks/lib/queue
---- @include tasks/lib/record
---- @include tasks/lib/suspend
---- @include history/lib/writer
+--- @import now from lib/clock
+--- @import add_event, write_events from lib/event
+--- @import notify_owner from lib/features
+--- @import log_error from lib/script_log
+--- @import flows/lib/propagate_completion as flows
+--- @import history/lib/runs as task_runs
+--- @import write_task_history from history/lib/writer
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/ordered_waiting as order
+--- @import limits/lib/step_limits as steps
+--- @import cancel_task from tasks/lib/cancel
+--- @import delete_checkpoint, has_checkpoint from tasks/lib/checkpoints
+--- @import tasks/lib/clean_up_run as clean_up_run
+--- @import tasks/lib/dead_letters as dead_letters
+--- @import add_end_notice from tasks/lib/end_notice
+--- @import release_data, result_ttl_ms, write_expiring_record from tasks/lib/expiring_record
+--- @import tasks/lib/hold as hold
+--- @import task_bytes from tasks/lib/make_ready
+--- @import wake_readers from tasks/lib/output_readers
+--- @import forget_put_backs from tasks/lib/put_backs
+--- @import change_counter, write_counters from tasks/lib/queue
+--- @import add_flag, enter_state, format_record, has_any_flag, has_flag from tasks/lib/record
+--- @import option from tasks/lib/record
+--- @import release_unique_key from tasks/lib/release_unique_key
+--- @import notify_reply_lists from tasks/lib/reply_lists
+--- @import tasks/lib/retention as retention
+--- @import shrink_output from tasks/lib/shrink_output
+--- @import tasks/lib/suspend as waits
+--- @import tasks/lib/unread_signals as unread_signals
+--- @import without_traceback from tasks/lib/without_traceback
+
 -- Ended tasks whose children or flow have yet to be updated; see flows/lib/propagate_completion.
 local ended_tasks = {}
+
+local function add_ended_task(task)
+  ended_tasks[#ended_tasks + 1] = task
+end
+
+local function has_ended_tasks()
+  return #ended_tasks > 0
+end
 
 local function take_ended_tasks()
   local tasks = ended_tasks
   ended_tasks = {}
   return tasks
-end
-
--- history/lib/runs is loaded on first use, since most calls end no task.
-local task_runs_module
-local function get_task_runs()
-  if task_runs_module then return task_runs_module end
-  --- @include history/lib/runs
-  task_runs_module = task_runs
-  return task_runs_module
 end
 
 -- Prepares a result or error for storage, and returns the string to use as the last line of the
@@ -68,21 +68,7 @@ local function store_outcome(task, outcome)
   if #outcome > LENGTH.INLINE_MAX then
     -- A large value moves to its own key. For an error, the record keeps a copy without the
     -- traceback. For a result, the record keeps only the size.
-    local summary
-    if task.state == STATE.SUCCEEDED then
-      summary = ''
-    else
-      -- Find the traceback without parsing the JSON. The traceback ends where the "reason" field
-      -- begins, because coordq/work/tasks/stored_error.py writes the fields in that order.
-      local _, opening_quote = string.find(outcome, ',"traceback":"', 1, true)
-      local closing_quote = opening_quote
-        and string.find(outcome, '","reason":"', opening_quote + 1, true)
-      if closing_quote then
-        summary = string.sub(outcome, 1, opening_quote - 1)
-          .. 'null'
-          .. string.sub(outcome, closing_quote + 1)
-      end
-    end
+    local summary = task.state == STATE.SUCCEEDED and '' or without_traceback(outcome)
     if summary then
       redis.call('SET', KEYS[1] .. 'o:' .. task.id, outcome)
       return '@' .. #outcome .. summary
@@ -103,49 +89,11 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
--- Stores a task's final state and worker in the plan that started it, because the task's own record
--- will expire; see plan_tasks/lib/item_tasks. If a running task has succeeded, its duration is also
--- stored, for the plan's forecasts.
-local function store_plan_outcome(plan, id, state, task)
-  local key = plan and KEYS[1] .. 'plan-item-tasks:' .. plan
-  if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
-  redis.pcall('HSET', key, id, state .. ' ' .. (task.worker or '-'))
-  -- Mark the plan as updated, so that the leading supervisor takes a snapshot of it even if no
-  -- client has the plan open.
-  if redis.pcall('HEXISTS', KEYS[1] .. 'plan:' .. plan, 'updated') == 1 then
-    redis.pcall('HSET', KEYS[1] .. 'plan:' .. plan, 'updated', string.format('%.0f', now))
-  end
-  --- @include plan_tasks/lib/plan_changed
-  note_plan_change(plan)
-  --- @include plan_tasks/lib/item_events
-  local kinds = { [STATE.SUCCEEDED] = 'done', [STATE.FAILED] = 'failed' }
-  -- An unclaimed placeholder is cancelled when its item is reopened, which is no news for a lead.
-  local is_unclaimed = task.name == 'plan-item' and task.state ~= STATE.RUNNING
-  if kinds[state] or not is_unclaimed then
-    item_events.add_for_task(task, kinds[state] or 'cancelled', task.worker or '-')
-  end
-  if state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
-  -- Prevent a rewind of the task (see journal/rewind), because the plan now counts its item as
-  -- done.
-  if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end
-  redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)
-  local duration_ms = string.format('%.0f', now - task.since)
-  redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':ms', duration_ms)
-end
-
--- Loads release_unique_key on demand, since most tasks have no unique key.
-local function get_release_unique_key()
-  --- @include tasks/lib/release_unique_key
-  return release_unique_key
-end
-
 -- Removes the unique key, timers and cancel request of an ended task, and updates its schedule.
 local function clean_up_options(task)
   local unique = option(task, OPTION.UNIQUE)
-  if unique then get_release_unique_key()(task, unique) end
-  if unique and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
-    get_waits().unread_signals().note_end(task, unique)
-  end
+  if unique then release_unique_key(task, unique) end
+  if unique and has_flag(task, FLAG.GOT_OWN_SIGNALS) then unread_signals.note_end(task, unique) end
   if option(task, OPTION.QUEUE_TIMEOUT) then
     redis.call('ZREM', KEYS[1] .. 'due', DUE.QUEUE_TIMEOUT .. task.id)
   end
@@ -161,7 +109,6 @@ end
 
 -- Logs a failure that no worker has logged, such as a queue timeout.
 local function log_dead_letter(task, error_json)
-  --- @include lib/script_log
   local is_json, failure = pcall(cjson.decode, error_json or '')
   if not is_json or type(failure) ~= 'table' then failure = {} end
   local reason = string.sub(tostring(failure.reason), 1, 100)
@@ -201,14 +148,14 @@ local function note_for_dependents(task, outcome)
     -- The task has ended before, and was requeued. Add it to `ended_tasks` again, to resume any
     -- tasks that have started waiting for it since.
     if has_children and not has_flag(task, FLAG.RETRY_PROPAGATES) then
-      ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
+      add_ended_task({ id = task.id, ended_again = true })
     end
     return false
   end
   local has_dependents = has_children
     or string.find(task.options, ' ' .. OPTION.FLOW .. '=', 1, true)
   if not has_dependents then return false end
-  ended_tasks[#ended_tasks + 1] = task
+  add_ended_task(task)
   task.ran_ms = task.state == STATE.RUNNING and now - tonumber(task.since)
   task.outcome = outcome
   add_flag(task, FLAG.END_PROPAGATED)
@@ -230,7 +177,7 @@ local function write_ended_record(task, text, outcome)
   local needs_review = has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED)
   if task.state == STATE.FAILED then
     redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
-    dead_letters.index().add(task)
+    dead_letters.add(task)
     if not task.is_logged then log_dead_letter(task, outcome) end
   elseif is_in_flow or needs_review or has_flag(task, FLAG.NEEDED_BY_OTHERS) then
     -- The record must not expire yet. tasks/lib/retention decides when to delete it.
@@ -239,8 +186,8 @@ local function write_ended_record(task, text, outcome)
     write_expiring_record(task, text, result_ttl_ms(task, text))
   end
   if needs_review then
-    if task.state == STATE.CANCELLED then get_retention().cancel_children(task) end
-    get_retention().review(task.id)
+    if task.state == STATE.CANCELLED then retention.cancel_children(task) end
+    retention.review(task.id)
   end
 end
 
@@ -254,30 +201,23 @@ local function notify_clients(task, text, outcome)
   end
   if has_flag(task, FLAG.HAS_OUTPUT) then
     wake_readers(task.id)
-    --- @include tasks/lib/shrink_output
     shrink_output(task.id)
   end
-end
-
-local function get_hold()
-  --- @include tasks/lib/hold
-  return hold
 end
 
 -- Clears an ending task's held status (tasks/lib/hold), and removes its open waits for signals and
 -- approvals.
 local function stop_waiting(task)
-  if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
+  if has_flag(task, FLAG.HELD) then hold.leave(task) end
   if not has_checkpoint(task) then return end
   local key = KEYS[1] .. 'checkpoint:' .. task.id
   if has_flag(task, FLAG.CLEANS_UP) then redis.pcall('HDEL', key, 'stopped_wait') end
-  if redis.pcall('HEXISTS', key, 'wait') == 1 then get_waits().withdraw_at_end(task) end
+  if redis.pcall('HEXISTS', key, 'wait') == 1 then waits.withdraw_at_end(task) end
 end
 
 -- Enqueues the task that calls on_end hooks, if the ended task has requested that.
 local function notify_agent(ended, last_line)
   if not string.find(ended.options, END_NOTICE.HEADER, 1, true) then return end
-  --- @include tasks/lib/end_notice
   add_end_notice(ended, last_line)
 end
 
@@ -285,28 +225,26 @@ end
 -- `detail` goes into the event. The caller has removed the task from where it was (its lease, its
 -- ready list or ZSET due), and has changed nothing else.
 local function end_task(task, state, outcome, detail)
-  if has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then get_limits().release(task) end
+  if has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then limits.release(task) end
   forget_put_backs(task)
   local is_plain = task.options == '' and task.flags == FLAG.NONE
   local is_skipped = false
   if not is_plain then
-    if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
+    if has_flag(task, FLAG.HAS_PLACE) then order.leave(task) end
     mark_if_unstarted(task)
     -- These calls come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)
-    store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task)
+    notify_owner('on_end', task, state)
     stop_waiting(task)
   end
 
   local counter = 'succeeded'
   if state == STATE.FAILED then counter = 'failed' end
   if state == STATE.CANCELLED then counter = 'cancelled' end
-  get_task_runs().summarize(task, state, counter, outcome)
+  task_runs.summarize(task, state, counter, outcome)
 
-  task.state = state
-  task.version = task.version + 1
-  task.since = now
+  enter_state(task, state)
   if state == STATE.SUCCEEDED and has_checkpoint(task) then delete_checkpoint(task) end
   if not is_plain then clean_up_options(task) end
   local last_line = store_outcome(task, outcome)
@@ -327,7 +265,7 @@ end
 -- Removes a task that is not running from the counters and indexes of its current state. A ready
 -- list entry is left behind, and claims skip it.
 local function remove_from_backlog(task)
-  if task.state == STATE.SUSPENDED then return get_waits().remove(task) end
+  if task.state == STATE.SUSPENDED then return waits.remove(task) end
   if task.state == STATE.WAITING then
     change_counter(task.queue, 'waiting', -1)
     change_counter(task.queue, 'waiting_bytes', -task_bytes(task))
@@ -339,21 +277,16 @@ local function remove_from_backlog(task)
   change_counter(task.queue, task.state == STATE.READY and 'ready' or 'scheduled', -1)
   change_counter(task.queue, 'bytes', -task_bytes(task))
   redis.call('ZREM', KEYS[1] .. 'due', task.id)
-  if task.state == STATE.READY and get_limits().any_set() then get_limits().remove_waiting(task) end
+  if task.state == STATE.READY and limits.any_set() then limits.remove_waiting(task) end
   if task.state == STATE.SCHEDULED and has_flag(task, FLAG.WAS_PUT_BACK) then
-    get_limits().steps().unpark_task(task)
+    steps.unpark_task(task)
   end
-end
-
-local function get_clean_up_run()
-  --- @include tasks/lib/clean_up_run
-  return clean_up_run
 end
 
 -- Ends a task without a clean-up run, for example when it is shed or a limit's policy cancels it.
 local function drop_task(task, state, reason, message, detail)
   if has_flag(task, FLAG.HAS_JOURNAL) then
-    message = message .. get_clean_up_run().skipped_remark(task)
+    message = message .. clean_up_run.skipped_remark(task)
   end
   task.was_dropped = true
   end_task(task, state, reason_json(reason, message), detail or reason)
@@ -366,9 +299,9 @@ local function end_if_cancelled(task)
   if not has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
     return false
   end
-  if get_clean_up_run().grant(task) then return false end
+  if clean_up_run.grant(task) then return false end
   if has_flag(task, FLAG.CLEANS_UP) then
-    get_clean_up_run().finish(task, false)
+    clean_up_run.finish(task, false)
   elseif has_flag(task, FLAG.CANCEL_REQUESTED) then
     end_task(task, STATE.CANCELLED, reason_json('cancelled', 'cancelled while it ran'), 'cancelled')
   else
@@ -376,16 +309,14 @@ local function end_if_cancelled(task)
   end
   return true
 end
---- @include tasks/lib/cancel
---- @include flows/lib/propagate_completion
 
 -- Updates the flows and dependent tasks of all tasks that have ended in this call, and runs the
 -- pending work of tasks/lib/retention. Both may end further tasks, which are handled too.
 local function propagate_completions()
-  if #ended_tasks > 0 then get_flows().propagate() end
-  while retention_module and retention_module.pending do
-    retention_module.run(cancel_task)
-    if #ended_tasks > 0 then get_flows().propagate() end
+  if has_ended_tasks() then flows.propagate() end
+  while is_loaded(retention) and retention.pending do
+    retention.run(cancel_task)
+    if has_ended_tasks() then flows.propagate() end
   end
 end
 
@@ -393,11 +324,26 @@ end
 -- Every script that may end tasks must call this last.
 local function flush_changes()
   propagate_completions()
-  if dead_letters.used_index then
-    dead_letters.used_index.trim(get_retention().delete)
+  if is_loaded(dead_letters) then
+    dead_letters.trim(retention.delete)
     propagate_completions()
   end
   write_counters()
   write_task_history()
   write_events()
 end
+
+return {
+  add_ended_task = add_ended_task,
+  has_ended_tasks = has_ended_tasks,
+  take_ended_tasks = take_ended_tasks,
+  store_outcome = store_outcome,
+  add_unreadable_dead_letter = add_unreadable_dead_letter,
+  end_task = end_task,
+  reason_json = reason_json,
+  remove_from_backlog = remove_from_backlog,
+  drop_task = drop_task,
+  end_if_cancelled = end_if_cancelled,
+  propagate_completions = propagate_completions,
+  flush_changes = flush_changes,
+}

@@ -10,28 +10,35 @@ are set aside for this claimant (see tasks/lib/reroute) come first, then the que
 a queue, the "best" list is the one with the lowest rank; see tasks/lib/ready_lists.
 
 A grant stops growing once its records and arguments reach 256 KiB. It also stops when the budget
-for checking limits and tenants runs out (`checks_left` in limits/lib/limit_admission). That budget
-covers about 48 tasks if they share one limit, or if each has a different tenant. It covers about 16
-if each task has both its own tenant and its own limit key.
+for checking limits and tenants runs out (see limits/lib/checks). That budget covers about 48 tasks
+if they share one limit, or if each has a different tenant. It covers about 16 if each task has both
+its own tenant and its own limit key.
+
+tasks/lib/plain_claim grants plain tasks without this module and writes the same bytes, so change
+both. coordq/work/tasks/calls/claim.py parses the granted records.
 ]]
---- @include tasks/lib/cancel
---- @include tasks/lib/idle_peers
---- @include tasks/lib/lease
---- @include limits/lib/limit_admission
---- @include lib/clock
---- @include lib/event
---- @include limits/lib/limit_state
---- @include tasks/lib/finalize_task
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include tasks/lib/record
---- @include tasks/lib/tenant_fairness
--- Must match SUSPECT_CRASHES in coordq/work/tasks/options/spec.py.
-local SUSPECT_CRASHES = 2
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import load_preference from agents/lib/claim_preference
+--- @import checks_left, spend_checks from limits/lib/checks
+--- @import limits/lib/limit_admission as admission
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/shared_limits as shared
+--- @import add_unreadable_dead_letter from tasks/lib/finalize_task
+--- @import count_idle, find_peers, note_claim, share_of, wake_peers from tasks/lib/idle_peers
+--- @import next_fence, read_claim_state, repeated_grant, write_leases from tasks/lib/lease
+--- @import ready_list_of, task_bytes from tasks/lib/make_ready
+--- @import push_ready from tasks/lib/push_ready
+--- @import change_counter, get_queue_settings from tasks/lib/queue
+--- @import rank_list, ready_ms_of, route_of, wake_workers from tasks/lib/ready_lists
+--- @import add_flag, format_record, has_flag, is_worker_child, load_record from tasks/lib/record
+--- @import option, parse_record, remove_flag, save_record from tasks/lib/record
+--- @import tasks/lib/reroute as reroute
+--- @import tasks/lib/tenant_fairness as fairness
 
 -- Returns the record `text` with its full arguments. Large arguments are stored in the key p:<id>,
--- and the record has only the placeholder "@", which this function replaces.
+-- and the record has only the placeholder "@", which this function replaces. A last error after it
+-- is left out, since a worker does not read it.
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
   -- If the arguments are missing, keep the placeholder "@", so that the task cannot run without
@@ -93,7 +100,8 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   local waited_ms =
     math.max(0, now - (middle.since == '0' and ready_ms_of(middle.id) or middle.since))
   local worker = string.match(claimant, '^[^:]+')
-  local first = next_fence()
+  local _, last_fence = read_claim_state(claimant)
+  local first = next_fence(last_fence)
   local records, reply, members, starts = {}, {}, {}, {}
   local all_waited_ms = 0
   for i, task in ipairs(tasks) do
@@ -119,7 +127,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
         remove_flag(task, '[' .. FLAG.SHARED_CRASH .. FLAG.DOUBTFUL_CRASH .. ']')
       end
     end
-    if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
+    if task.crashes >= CRASHES.SUSPECT then mark_suspect(task, worker) end
     local text = format_record(task)
     records[2 * i - 1], records[2 * i] = KEYS[1] .. 't:' .. task.id, text
     members[i] = task.id .. '|' .. task.fence
@@ -139,7 +147,7 @@ end
 -- Handles a claim that is retried after a lost reply. Returns {id, record, ...} for the tasks that
 -- the original call claimed and that are still leased. Returns nil if the nonce is new.
 local function find_previous_grant(claimant, nonce)
-  local members = get_last_grant(claimant, nonce)
+  local members = repeated_grant((read_claim_state(claimant)), nonce)
   if not members then return nil end
   local reply = {}
   for member in string.gmatch(members, '[^ ]+') do
@@ -155,14 +163,15 @@ end
 
 -- Pops a ready list's next entries. For a list shared by tenants, also returns each entry's tenant.
 local function pop_entries(queue, list, amount)
-  if string.sub(list, -1) == '~' then return get_fairness().take_turns(queue, list, amount) end
+  if string.sub(list, -1) == '~' then return fairness.take_turns(queue, list, amount) end
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   local entries = redis.call('LPOP', key, amount) or {}
   rank_list(queue, list, #entries == amount and redis.call('LINDEX', key, '0'))
   return entries
 end
 
--- True if claimed tasks must be checked against limits, by limits/lib/limit_admission.
+-- True if claimed tasks must be checked by limits/lib/limit_admission. read_rare_keys also sets it
+-- if tasks are set aside for the caller, and choose_tasks calls take_offers only if it is true.
 local limits_exist = false
 local bytes_left = LENGTH.PAGE
 local is_outside_claim = false -- true if an outside agent is claiming, and not a worker
@@ -173,7 +182,7 @@ local function return_entries(queue, list, entries, first, texts, owners)
   local rest = {}
   for i = #entries, first, -1 do
     if owners then
-      get_fairness().undo_turn(owners[i], entries[i])
+      fairness.undo_turn(owners[i], entries[i])
     elseif string.sub(list, -1) ~= '~' then
       rest[#rest + 1] = entries[i]
     elseif texts[i] and parse_record(texts[i]) then
@@ -183,7 +192,7 @@ local function return_entries(queue, list, entries, first, texts, owners)
     end
   end
   if #rest > 0 then return push_ready(queue, list, rest, true) end
-  get_fairness().update_index(queue, list)
+  fairness.update_index(queue, list)
   wake_workers(queue, list, 1)
 end
 
@@ -193,17 +202,12 @@ end
 local function leave_to_workers(task, entry)
   if has_flag(task, FLAG.LEFT_TO_WORKERS) then return end -- The task was already moved.
   add_flag(task, FLAG.LEFT_TO_WORKERS)
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
   local list = ready_list_of(task)
   push_ready(task.queue, list, { entry })
   -- Wake a worker explicitly. Some idle workers learn about ready tasks from the event stream, but
   -- moving the task writes no event.
   wake_workers(task.queue, list, 1)
-end
-
-local function get_reroute()
-  --- @include tasks/lib/reroute
-  return reroute
 end
 
 -- Adds a ready task to the batch being claimed, `choice.tasks`. The task is left out if another
@@ -214,7 +218,7 @@ local function take_task(task, entry, choice)
   if is_outside_claim and has_flag(task, FLAG.BEGUN_BY_WORKER) then
     return leave_to_workers(task, entry)
   end
-  local due_ms = has_flag(task, FLAG.CACHED) and get_reroute().hand_over(task, choice.process)
+  local due_ms = has_flag(task, FLAG.CACHED) and reroute.hand_over(task, choice.process)
   if due_ms then
     choice.handed_over_until = due_ms
     choice.seen[task.id] = true
@@ -222,7 +226,9 @@ local function take_task(task, entry, choice)
   end
   local has_large_args = string.byte(task.text, task.args_start) == AT_SIGN
   if has_large_args then bytes_left = bytes_left - task_bytes(task) end
-  local decision = not limits_exist or get_admission().admit(task, entry)
+  -- A task waits for a limit that it names, even if the namespace has no limits yet.
+  if not limits_exist and option(task, OPTION.LIMITS) then limits_exist = true end
+  local decision = not limits_exist or admission.admit(task, entry)
   if decision == true then choice.tasks[#choice.tasks + 1] = task end
   -- A task that has to wait for a limit ("parked") is not marked as seen, because the limit may
   -- still let it start later in this call.
@@ -238,7 +244,7 @@ local function count_turn(owner, was_used)
   if not owner then return spend_checks(1) end
   if not owner.is_counted then spend_checks(1) end
   owner.is_counted = true
-  if not was_used then get_fairness().note_unused_turn(owner) end
+  if not was_used then fairness.note_unused_turn(owner) end
 end
 
 -- Moves up to `amount` tasks from a ready list to the batch `choice.tasks`. Returns the number of
@@ -257,7 +263,7 @@ local function take_tasks(queue, list, amount, choice)
   end
   local texts = redis.call('MGET', unpack(keys))
   for i, text in ipairs(texts) do
-    if bytes_left <= 0 or checks_left <= 0 then
+    if bytes_left <= 0 or checks_left() <= 0 then
       return_entries(queue, list, entries, i, texts, owners)
       return math.huge
     end
@@ -275,7 +281,7 @@ local function take_tasks(queue, list, amount, choice)
     end
     if is_shared then count_turn(owners and owners[i], #tasks > taken_before) end
   end
-  if checks_left <= 0 then return math.huge end
+  if checks_left() <= 0 then return math.huge end
   return #entries
 end
 
@@ -380,17 +386,12 @@ local function wake_others(queues, served)
   end
 end
 
-local function get_preference(...)
-  --- @include agents/lib/claim_preference
-  return load_preference(...)
-end
-
 -- Adds tasks that were set aside for the caller (see tasks/lib/reroute) to the batch being claimed,
 -- if their limits allow. Returns `has_more` unchanged.
 local function choose_offered(choice, tasks, has_more, room_bytes)
   bytes_left = room_bytes
   for _, task in ipairs(tasks) do
-    if get_admission().admit(task, task.id) == true then
+    if admission.admit(task, task.id) == true then
       table.insert(choice.tasks, task)
       choice.seen[task.id] = true
     end
@@ -403,7 +404,7 @@ end
 local function take_rerouted(choice, key)
   if redis.call('EXISTS', key) == 0 then return false end
   local amount = choice.want - #choice.tasks
-  return amount == 0 or choose_offered(choice, get_reroute().take(key, amount, bytes_left))
+  return amount == 0 or choose_offered(choice, reroute.take(key, amount, bytes_left))
 end
 
 -- Adds held tasks to the batch `choice`, so that the claiming worker can check whether its code
@@ -412,7 +413,7 @@ end
 local function take_held(choice, key)
   if redis.call('EXISTS', key) == 0 then return false end
   local amount = choice.want - #choice.tasks
-  return choose_offered(choice, get_reroute().take_held(key, amount, bytes_left))
+  return choose_offered(choice, reroute.take_held(key, amount, bytes_left))
 end
 
 -- Takes the tasks that were set aside for the caller: tasks in its run cache, tasks rerouted to its
@@ -442,7 +443,7 @@ local function take_from_queue(choice, queue, served, preference)
     if string.sub(list, -1) == '~' then
       -- Pop no more tasks than the remaining work budget (`checks_left`) covers. Any extra tasks
       -- would have to be pushed back, which is slow because each tenant's turn has to be undone.
-      amount = math.min(amount, math.ceil(checks_left / checks_per_task))
+      amount = math.min(amount, math.ceil(checks_left() / checks_per_task))
     end
     local entries_read = take_tasks(queue, list, amount, choice)
     choice.entries_left = choice.entries_left - math.max(1, entries_read)
@@ -480,14 +481,14 @@ end
 -- to claim the rest; see tasks/lib/idle_peers. Returns the time at which the caller should check
 -- that they did. Returns nil if the batch keeps its size.
 local function leave_to_peers(choice, peers, queues, served)
-  local idle_count = peers.count_idle()
+  local idle_count = count_idle(peers)
   if idle_count == 0 then return nil end
   local ready = count_ready(queues, served)
-  local share = peers.share_of(ready, idle_count)
+  local share = share_of(peers, ready, idle_count)
   local room = choice.want - #choice.tasks
   if share >= ready or share >= room then return nil end
   choice.want = #choice.tasks + share
-  return peers.wake(ready - share)
+  return wake_peers(peers, ready - share)
 end
 
 -- Fills the batch `choice` from the queues, leaving a share of the tasks to idle worker processes.
@@ -499,7 +500,7 @@ local function take_share(choice, queues, served, claimant, preference)
   for queue in string.gmatch(queues, '[^ ]+') do
     take_from_queue(choice, queue, served, preference)
   end
-  if peers then peers.note_claim(#choice.tasks > 0) end
+  if peers then note_claim(peers, #choice.tasks > 0) end
   if left_until and #choice.tasks >= choice.want then return false, left_until end
   return is_choice_full(choice)
 end
@@ -543,7 +544,7 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   -- In read-only mode, grant nothing and tell the caller to claim again within a second. The caller
   -- has to poll, because no worker is woken when that mode ends.
   if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
-  local preference = has_preference and get_preference(worker, serves)
+  local preference = has_preference and load_preference(worker, serves)
 
   local choice = {
     want = want,
@@ -557,10 +558,10 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   }
   local has_more_offers = limits_exist and take_offers(choice, cached_key, reroute_key, offers_key)
   local has_more_listed, held_until = take_share(choice, queues, served, claimant, preference)
-  if fairness_module then fairness_module.return_unused_turns() end
+  if is_loaded(fairness) then fairness.return_unused_turns() end
   local may_have_more = has_more_listed or has_more_offers
   local tasks = choice.tasks
-  if limits_exist then tasks = get_admission().remaining(tasks) end
+  if limits_exist then tasks = admission.remaining(tasks) end
 
   local more = 0
   if preference then
@@ -585,11 +586,16 @@ end
 -- Some worker must claim again as soon as a limit allows another task to start. If the caller
 -- `is_busy`, it may not do so in time, so this function wakes another worker to take over.
 local function next_call_hints(next_due, is_busy)
-  local permit_requests
-  if limits_module then
-    next_due = limits_module.next_due(next_due, is_busy)
-    permit_requests = limits_module.shared_module and limits_module.shared_module.requests
-  end
+  if is_loaded(limits) then next_due = limits.next_due(next_due, is_busy) end
+  local permit_requests = is_loaded(shared) and shared.requests or nil
   if not next_due then return -1, permit_requests end
   return math.max(0, math.floor(next_due - now)), permit_requests
 end
+
+return {
+  grant_claims = grant_claims,
+  find_previous_grant = find_previous_grant,
+  wake_others = wake_others,
+  choose_tasks = choose_tasks,
+  next_call_hints = next_call_hints,
+}

@@ -8,14 +8,14 @@ Each worker tries a held task once. ZSET held has the ids, scored by when they w
 microseconds. Each worker reads the IDs added since its last check, and tasks/offer_held copies them
 to ZSET held-offers:<worker>, from which the worker claims. The task stays in ZSET held while it is
 being tried.
-
-tasks/lib/finalize_task loads this file on demand, in get_hold().
 ]]
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/record
+--- @import now_us from lib/clock
+--- @import add_event from lib/event
+--- @import make_ready, task_bytes from tasks/lib/make_ready
+--- @import change_counter from tasks/lib/queue
+--- @import add_flag, args_end, enter_state, has_flag, remove_flag from tasks/lib/record
+--- @import save_record from tasks/lib/record
+
 local hold = {}
 
 -- Adds a task to the end of ZSET held, and returns its score.
@@ -33,8 +33,6 @@ end
 -- is instead retried with a backoff that starts at `retry_ms`.
 function hold.begin(task, release, retry_ms)
   local YEAR_MS = 366 * 86400000
-  -- Must match HELD_RETRY_MAX_MS in coordq/work/tasks/model.py.
-  local RETRY_MAX_MS = 3600000
   local key = KEYS[1] .. 'held'
   local put_backs_key = KEYS[1] .. 'put-backs:' .. task.id
   local worker = string.match(task.worker, '^[^/]*')
@@ -54,7 +52,10 @@ function hold.begin(task, release, retry_ms)
   if retry_ms == 0 then return YEAR_MS end
   redis.pcall('HSET', put_backs_key, 'retry_ms', retry_ms)
   -- Wait as long as the task has already been held, which doubles the delay each time.
-  return math.min(RETRY_MAX_MS, math.max(retry_ms, math.floor((now_us - since_us) / 1000)))
+  return math.min(
+    TASKS.HELD_RETRY_MAX_MS,
+    math.max(retry_ms, math.floor((now_us - since_us) / 1000))
+  )
 end
 
 -- Makes a task ready if it is scheduled, and writes its record. Unlike a requeue, this keeps its
@@ -64,13 +65,11 @@ function hold.end_delay(task)
     redis.call('ZREM', KEYS[1] .. 'due', task.id)
     change_counter(task.queue, 'scheduled', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
-    task.state = STATE.READY
-    task.version = task.version + 1
-    task.since = now
+    enter_state(task, STATE.READY)
     make_ready(task, false)
     add_event(task.id, 'ready', task)
   end
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
 end
 
 -- Clears a task's held status, and removes the error that says how the code differed from its
@@ -81,3 +80,5 @@ function hold.leave(task)
   task.text = string.sub(task.text, 1, args_end(task))
   redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
 end
+
+return hold

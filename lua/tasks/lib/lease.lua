@@ -7,13 +7,21 @@ if a failover has lost the last token.
 STRING claimant:<name> stores the nonce and the claims of a caller's latest batch. If the reply is
 lost, the caller retries with the same nonce and gets the same tasks.
 ]]
---- @include lib/clock
---- @include tasks/lib/worker_lease
-local function next_fence()
-  -- Use pcall, because an error here would lose any tasks that were already popped from their ready
-  -- lists.
-  local last = redis.pcall('GET', KEYS[1] .. 'fence')
-  last = type(last) == 'string' and tonumber(last) or 0
+--- @import now, now_us from lib/clock
+--- @import worker_score from tasks/lib/worker_lease
+
+-- Returns what a claim needs to know of earlier ones: the claimant's last grant, the last fencing
+-- token, and the version of ZSET routes. MGET cannot fail on a key of the wrong type, which would
+-- lose any tasks that were already popped from their ready lists.
+local function read_claim_state(claimant)
+  local root = KEYS[1]
+  return unpack(
+    redis.call('MGET', root .. 'claimant:' .. claimant, root .. 'fence', root .. 'routes-version')
+  )
+end
+
+local function next_fence(last_fence)
+  local last = tonumber(last_fence) or 0
   -- Ignore a stored token of 2^53 or more, which a Lua number cannot increment exactly.
   return math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
 end
@@ -49,8 +57,14 @@ end
 
 -- Recognizes a retried claim request. If the caller's previous request had the same nonce, returns
 -- the claims ("id|fence") that were granted then, separated by spaces. Otherwise returns nil.
-local function get_last_grant(claimant, nonce)
-  local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
+local function repeated_grant(last, nonce)
   return last and string.sub(last, 1, #nonce + 1) == nonce .. ' ' and string.sub(last, #nonce + 2)
     or nil
 end
+
+return {
+  read_claim_state = read_claim_state,
+  next_fence = next_fence,
+  write_leases = write_leases,
+  repeated_grant = repeated_grant,
+}

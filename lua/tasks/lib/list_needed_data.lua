@@ -9,7 +9,8 @@ Many of these records are deleted long before the ten days are over, which leave
 remove them, the stream is scanned a little at a time. STRING spare-cursor:<kind> stores the scan
 position.
 ]]
---- @include tasks/lib/spare_data
+--- @import list_spare, spare_key from tasks/lib/spare_data
+
 local function unlist_gone_tasks(kind, period_s, amount)
   local key = spare_key(kind, period_s)
   local cursor_key = KEYS[1] .. 'spare-cursor:' .. kind
@@ -35,3 +36,5 @@ local function list_spare_of_needed(kind, id, kept_ms)
   local length = tonumber(redis.pcall('XLEN', spare_key(kind, PERIOD_S)))
   if length and length % SEARCH_EVERY == 0 then unlist_gone_tasks(kind, PERIOD_S, SEARCHED) end
 end
+
+return { list_spare_of_needed = list_spare_of_needed }

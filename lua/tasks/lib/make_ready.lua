@@ -4,12 +4,13 @@ tasks/lib/make_ready: makes one task ready again, after a delay, a retry, a rele
 The new ready list entry includes the current time, so the task's age counts from now and not from
 its creation. A task that is returned to the head of its list keeps its original age instead.
 ]]
---- @include tasks/lib/record
---- @include tasks/lib/ready_lists
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/queue
---- @include tasks/lib/tenant_fairness
+--- @import now from lib/clock
+--- @import declare_task from catalog/lib/declare_task
+--- @import push_ready from tasks/lib/push_ready
+--- @import change_counter from tasks/lib/queue
+--- @import args_end, has_flag, option from tasks/lib/record
+--- @import tasks/lib/tenant_fairness as fairness
+
 -- Encodes a time in base32hex, the format used in IDs and ready list entries.
 local function encode_ms(ms)
   local DIGITS = '0123456789abcdefghijklmnopqrstuv'
@@ -47,9 +48,8 @@ local function task_bytes(task)
   return size
 end
 
--- The next two variables are set on first use, since few calls see a task with OPTION.UNDECLARED.
-local is_declared -- Caches, by task name, whether this shard stores a worker's declared options.
-local declare_marked_task
+-- Caches, by task name, whether this shard stores a worker's declared options.
+local is_declared = {}
 
 -- Applies options that a worker declared only after the task was enqueued, and writes the record.
 -- The task must be ready, scheduled or waiting. Returns whether the task changed.
@@ -62,16 +62,11 @@ local function apply_declaration(stored, is_in_counters)
   -- map node, which creates a task for each item of a list, uses the name of the tasks that it
   -- creates.
   local followed = string.match(option(stored, OPTION.MAPPED_ROUTE) or stored.name, '^[^@]*')
-  is_declared = is_declared or {}
   if is_declared[followed] == nil then
     is_declared[followed] = redis.call('EXISTS', KEYS[1] .. 'declaration:' .. followed) == 1
   end
   if not is_declared[followed] then return false end
-  if not declare_marked_task then
-    --- @include catalog/lib/declare_task
-    declare_marked_task = declare_task
-  end
-  return declare_marked_task(stored, followed, is_in_counters)
+  return declare_task(stored, followed, is_in_counters)
 end
 
 -- Adds a task to its ready list and to the counters. Pass `at_head` for a task that resumes. The
@@ -83,7 +78,15 @@ local function make_ready(task, at_head, hold_back)
   if not (hold_back and hold_back(task)) then
     push_ready(task.queue, list, { at_head and task.id or task.id .. encode_ms(now) }, at_head)
   end
-  if at_head and option(task, OPTION.TENANT) then get_fairness().return_turn(task.queue, list) end
+  if at_head and option(task, OPTION.TENANT) then fairness.return_turn(task.queue, list) end
   change_counter(task.queue, 'ready', 1)
   change_counter(task.queue, 'bytes', task_bytes(task))
 end
+
+return {
+  encode_ms = encode_ms,
+  ready_list_of = ready_list_of,
+  task_bytes = task_bytes,
+  apply_declaration = apply_declaration,
+  make_ready = make_ready,
+}

@@ -32,3 +32,5 @@ local function mark_gone(task_id, last_fence)
   redis.call('PEXPIRE', marker_key, keep_ms)
   redis.call('SET', KEYS[1] .. 'gone', '1', 'PX', keep_ms)
 end
+
+return { gone_marker = gone_marker, gone_value = gone_value, mark_gone = mark_gone }

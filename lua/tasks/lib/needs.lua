@@ -16,9 +16,10 @@ them in sync.
 These functions may write the task tables that are passed to them back to Redis, so those tables
 must be up to date.
 ]]
---- @include shards/lib/outbox
---- @include tasks/lib/record
---- @include tasks/lib/task_keys
+--- @import is_on_other_shard, send_to_shard from shards/lib/outbox
+--- @import add_flag, format_record, has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import on_task_keys from tasks/lib/task_keys
+
 local function persist_task(id)
   redis.call('PERSIST', KEYS[1] .. 't:' .. id)
   on_task_keys(id, 'PERSIST')
@@ -47,10 +48,8 @@ local function add_need(holder, id, needed_as, task)
     link(id)
     return send_to_shard(id, 'keep', id, holder.id, score)
   end
-  -- Must match FALLBACKS_MAX in coordq/work/tasks/resolve_inputs.py.
-  local FALLBACKS_MAX = 100
   task = task or load_record(id)
-  for _ = 1, FALLBACKS_MAX do
+  for _ = 1, FLOWS.FALLBACKS_MAX do
     if not task or task.id == holder.id or not link(task.id) then return end
     write_flag(task, FLAG.NEEDED_BY_OTHERS)
     if has_ended(task) then persist_task(task.id) end
@@ -65,3 +64,10 @@ local function keep_budget_owners(task)
     add_need(task, owner, NEEDED_AS.RECORD_ONLY)
   end
 end
+
+return {
+  persist_task = persist_task,
+  write_flag = write_flag,
+  add_need = add_need,
+  keep_budget_owners = keep_budget_owners,
+}

@@ -1,8 +1,9 @@
 --[[
 tasks/lib/next_expiry: finds out when the next lease on the shard ends.
 ]]
---- @include lib/clock
---- @include tasks/lib/worker_lease
+--- @import now from lib/clock
+--- @import count_claims from tasks/lib/worker_lease
+
 -- Returns when the first lease of a worker ends, or nil. Removes the expired leases of workers that
 -- hold no claims, since nobody has to wait for those.
 local function first_worker_expiry()
@@ -25,3 +26,5 @@ local function next_expiry_ms()
   local ends_ms = math.min(tonumber(first_claim[2]) or NEVER, first_worker_expiry() or NEVER)
   return ends_ms < NEVER and math.ceil(ends_ms - now)
 end
+
+return { next_expiry_ms = next_expiry_ms }

@@ -7,3 +7,5 @@ version, so that the two requests can be told apart.
 local function node_request(task)
   return string.format('%s-%d', task.id, task.version)
 end
+
+return { node_request = node_request }

@@ -11,10 +11,11 @@ clients must limit the length of its message.
 
 store_outcome in tasks/lib/finalize_task writes this format.
 
-coordq/work/tasks/blobs/model.py parses the `@<size>` prefix of an outcome line, and
+coordq/work/values/blob_reference.py parses the `@<size>` prefix of an outcome line, and
 coordq/work/flows/lookup.py reads stored errors.
 ]]
---- @include tasks/lib/record
+--- @import args_end, outcome_of from tasks/lib/record
+
 -- Returns a task's complete result or error as JSON. Returns nil if the task has neither, or if the
 -- key that held a large value is gone.
 local function load_outcome(task)
@@ -33,3 +34,5 @@ local function with_outcome(task, result_max)
     and load_outcome(task)
   return outcome and string.sub(task.text, 1, stop + 1) .. outcome or task.text
 end
+
+return { load_outcome = load_outcome, with_outcome = with_outcome }

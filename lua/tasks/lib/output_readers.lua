@@ -23,3 +23,5 @@ local function wake_readers(id, has_emitted)
   local last = newest and string.match(newest[1], '^(%d+)%-[1-9]')
   if last then redis.call('XADD', key, string.format('%d-0', last + 1), 'items', '') end
 end
+
+return { wake_readers = wake_readers }

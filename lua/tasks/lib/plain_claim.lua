@@ -4,16 +4,17 @@ tasks/lib/plain_claim: quickly claims simple, newly enqueued tasks from a single
 This is the fast path for claiming in tasks/claim and tasks/finish. A *plain* task
 uses no limit, tenant, flow, timer or step; see "Plain tasks" in lua/README.md.
 
-A `request` is a table of the arguments of tasks/claim, keyed by name. See tasks/lib/record for the
-record format.
+A `request` is a table of the arguments of tasks/claim, keyed by name. check_plain_claim adds
+`last_fence` and `routes_version` to it. See tasks/lib/record for the record format.
 ]]
---- @include lib/event
---- @include tasks/lib/ready_lists
---- @include tasks/lib/idle_peers
---- @include tasks/lib/lease
---- @include tasks/lib/plain_spec
---- @include lib/clock
---- @include tasks/lib/queue
+--- @import now, now_text from lib/clock
+--- @import add_event from lib/event
+--- @import count_idle, find_peers, note_claim from tasks/lib/idle_peers
+--- @import next_fence, read_claim_state, repeated_grant, write_leases from tasks/lib/lease
+--- @import read_plain_spec from tasks/lib/plain_spec
+--- @import change_counter, get_queue_settings from tasks/lib/queue
+--- @import rank_list, ready_ms_of, wake_workers from tasks/lib/ready_lists
+
 -- Chooses the ready list to claim from next. Returns three values:
 -- - the list, or nil if this quick search finds none (tasks/lib/grant_claims searches fully)
 -- - the list's queue
@@ -66,7 +67,7 @@ end
 
 -- Builds the new records and the reply for claiming `ids`, without writing to Redis. Returns nil
 -- unless all the tasks qualify for the fast path and have the same name.
-local function prepare_plain_grant(queue, ids, worker)
+local function prepare_plain_grant(queue, ids, worker, last_fence)
   local sub = string.sub
   local prefix = KEYS[1] .. 't:'
   local keys = {}
@@ -74,7 +75,7 @@ local function prepare_plain_grant(queue, ids, worker)
     keys[i] = prefix .. ids[i]
   end
   local texts = redis.call('MGET', unpack(keys))
-  local first_fence = next_fence()
+  local first_fence = next_fence(last_fence)
   local records, members, fences, reply, seen = {}, {}, {}, {}, {}
   local bytes, waited_ms = 0, 0
   -- If the batch exceeds this many bytes, the fast path gives up and tasks/lib/grant_claims takes
@@ -136,10 +137,10 @@ local function grant_plain(queue, list, request, peers, has_other_lists)
   if #ids == 0 or needs_other_lists then return nil end
   -- If the tasks should be shared with idle worker processes, leave the claim to
   -- tasks/lib/grant_claims.
-  if peers and #ids > peers.least and peers.count_idle() > 0 then return nil end
+  if peers and #ids > peers.least and count_idle(peers) > 0 then return nil end
   redis.call('ZCARD', KEYS[1] .. 'lease') -- Fail before any write if this key is not a ZSET.
   local worker = string.match(request.claimant, '^[^:]+')
-  local grant = prepare_plain_grant(queue, ids, worker)
+  local grant = prepare_plain_grant(queue, ids, worker, request.last_fence)
   if not grant then return nil end
 
   redis.call('LTRIM', key, string.format('%d', #ids), '-1')
@@ -185,8 +186,9 @@ local function check_plain_claim(request)
 
   local next_due = tonumber(redis.call('ZRANGE', root .. 'due', '0', '0', 'WITHSCORES')[2])
   if next_due and next_due <= now then return false end
-  local is_repeated = get_last_grant(request.claimant, request.nonce)
-  if is_repeated then return false end
+  local last_grant
+  last_grant, request.last_fence, request.routes_version = read_claim_state(request.claimant)
+  if repeated_grant(last_grant, request.nonce) then return false end
 
   local list, queue, has_other_lists = find_best_list(request.queues, request.served)
   if not list then return not has_other_lists, next_due end
@@ -214,9 +216,10 @@ local function claim_plain(request, wakes_others)
     if not granted then return nil end
     if wakes_others and has_more then wake_workers(queue, list, 1, true) end
   end
-  if peers then peers.note_claim(#granted > 0) end
+  if peers then note_claim(peers, #granted > 0) end
   local next_due_ms = next_due and math.floor(next_due - now) or -1
   local more = #granted == 2 * tonumber(request.want) and 1 or 0
-  local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
-  return { granted, next_due_ms, more, routes, waited_ms }
+  return { granted, next_due_ms, more, tonumber(request.routes_version) or 0, waited_ms }
 end
+
+return { claim_plain = claim_plain }

@@ -2,9 +2,11 @@
 tasks/lib/plain_enqueue: creates one task that is ready at once, in a queue without settings.
 
 This is the fast path of enqueues and spawns, see "Plain tasks" in lua/README.md.
-For speed, it avoids the libraries that tasks/lib/create_tasks uses, and writes the same data
+For speed, it avoids the modules that tasks/lib/create_tasks uses, and writes the same data
 directly.
 ]]
+--- @import gone_marker from tasks/lib/mark_gone
+
 -- Appends an id to a ready list. Returns false if a key has the wrong type.
 local function push_plain(queue, list, name, id)
   local length = redis.pcall('RPUSH', KEYS[1] .. 'ready:' .. queue .. ':' .. list, id)
@@ -31,7 +33,16 @@ local function report_plain(queue, name, id, bytes)
   local is_first_task = redis.pcall('HINCRBY', counters, 'enqueued', '1') == 1
   if is_first_task then redis.pcall('SADD', KEYS[1] .. 'queues', queue) end
   local event = 'ready ' .. queue .. ' ' .. name .. ' \n' .. id
-  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', ENTRY_FIELD.EVENTS, event)
+  redis.pcall(
+    'XADD',
+    KEYS[1] .. 'events',
+    'MAXLEN',
+    '~',
+    'TASKS.EVENT_ENTRIES_MAX',
+    '*',
+    ENTRY_FIELD.EVENTS,
+    event
+  )
 end
 
 -- Returns whether any of the given keys exists, or a task with this ID was recently deleted (see
@@ -41,7 +52,6 @@ local function has_key_or_marker(id, ...)
   -- Usually neither the given keys nor the hash of deleted tasks exist, so check them all in one
   -- command first.
   if redis.call('EXISTS', gone, ...) == 0 then return false end
-  --- @include tasks/lib/mark_gone
   return redis.call('EXISTS', ...) > 0 or redis.call('HEXISTS', gone_marker(id)) == 1
 end
 
@@ -100,3 +110,5 @@ local function enqueue_plain(values, first)
   report_plain(queue, name, id, #spec + 1 + #args)
   return true
 end
+
+return { enqueue_plain = enqueue_plain }

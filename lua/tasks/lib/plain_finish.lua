@@ -11,12 +11,16 @@ The text after the fence, up to the "{" of the arguments, is called the *head*. 
 claimed together usually have the same head. Consecutive tasks with the same head form a *group*, so
 that the head is parsed only once.
 ]]
---- @include tasks/lib/plain_spec
---- @include tasks/lib/reply_lists
---- @include lib/clock
---- @include lib/event
---- @include tasks/lib/queue
---- @include history/lib/writer
+--- @import now, now_text from lib/clock
+--- @import add_event from lib/event
+--- @import add_to_history, count_attempts from history/lib/writer
+--- @import keep_results from tasks/lib/keep_results
+--- @import mark_gone from tasks/lib/mark_gone
+--- @import read_plain_spec from tasks/lib/plain_spec
+--- @import change_counter from tasks/lib/queue
+--- @import notify_reply_lists from tasks/lib/reply_lists
+--- @import list_spare from tasks/lib/spare_data
+
 -- Splits the `outcomes` arguments of tasks/finish into four lists: claims ("id|fence"), task IDs,
 -- record keys and results. Returns nil if a task did not succeed, appears twice, or has a result
 -- too large to store in its record.
@@ -43,7 +47,7 @@ end
 
 -- Parses a record into a group: a table of the values that consecutive, similar tasks share.
 -- Returns nil unless the task is in its first run and qualifies for the fast path.
-local function read_plain_group(text, head_start, release)
+local function read_plain_group(text, head_start, release, has_room)
   -- This pattern matches a record from after its fencing token up to the "{" of its arguments. It
   -- requires attempt 1, 0 crashes and no flags ("-"). It captures the whole match, the start time,
   -- the worker, the reply list and the spec line.
@@ -53,18 +57,14 @@ local function read_plain_group(text, head_start, release)
   local queue, name, options = read_plain_spec(spec)
   if not queue then return nil end
 
-  -- Keep the result for 10 minutes by default, and for at least 5 seconds. These values must match
-  -- result_ttl_ms in tasks/lib/retention.
-  local ttl_ms = '600000'
+  -- This is result_ttl_ms of tasks/lib/expiring_record, for a task without steps.
+  local ttl_ms = 'KEPT_RESULTS.PROMISED_MS'
   local mark_short_lived = nil
   local ttl_s = options ~= '' and string.match(options, ' ' .. OPTION.RESULT_TTL .. '=([^ ]*)')
   if ttl_s then
     if #ttl_s > 10 or not string.find(ttl_s, '^%d+$') then return nil end
     ttl_ms = string.format('%d', 1000 * math.max(5, tonumber(ttl_s)))
-    if tonumber(ttl_ms) < REPEAT.WINDOW_MS then
-      --- @include tasks/lib/mark_gone
-      mark_short_lived = mark_gone
-    end
+    if tonumber(ttl_ms) < REPEAT.WINDOW_MS then mark_short_lived = mark_gone end
   end
   local duration_ms = math.max(0, now - tonumber(since))
   local priority = options ~= '' and string.match(options, ' ' .. OPTION.PRIORITY .. '=[0-3]')
@@ -86,6 +86,7 @@ local function read_plain_group(text, head_start, release)
     head = head,
     new_head = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. reply_to .. ' -\n' .. spec .. '\n{',
     ttl_ms = ttl_ms,
+    keeps_values = has_room and not ttl_s,
     mark_gone = mark_short_lived,
     size = 0,
     reply_to = reply_to,
@@ -101,8 +102,10 @@ end
 -- Parses the records of claimed tasks. Returns two lists with an item per claim:
 -- - the values that the task shares with similar tasks; see read_plain_group
 -- - the offset in the record at which the task's arguments begin
--- Returns nil if any claim is no longer held or does not qualify for the fast path.
-local function group_plain_claims(members, texts, release)
+-- Returns nil if any claim is no longer held or does not qualify for the fast path. `kept_bytes` is
+-- the value of STRING kept-results:bytes; see tasks/lib/keep_results.
+local function group_plain_claims(members, texts, release, kept_bytes)
+  local has_room = (tonumber(kept_bytes) or 0) < KEPT_RESULTS.BYTES_MAX
   local sub = string.sub
   local FIRST_RUN = STATE.RUNNING .. '2 '
   -- Members of ZSET lease include the fencing token, so a claim that another worker has taken over
@@ -116,7 +119,7 @@ local function group_plain_claims(members, texts, release)
     local fence_length = #members[i] - (LENGTH.ID + 1)
     local fence_end = #FIRST_RUN + fence_length
     if not group or sub(text, fence_end + 1, fence_end + #group.head) ~= group.head then
-      group = read_plain_group(text, fence_end + 1, release)
+      group = read_plain_group(text, fence_end + 1, release, has_room)
       if not group then return nil end
     end
     group.size = group.size + 1
@@ -126,6 +129,17 @@ local function group_plain_claims(members, texts, release)
   return groups, head_ends
 end
 
+-- Does what is needed only once for a group, after its records are stored.
+local function report_plain_group(group, release)
+  if group.messages then notify_reply_lists(group.reply_to, group.messages) end
+  if group.spare_results then
+    list_spare('results', table.concat(group.spare_results, ' '), tonumber(group.ttl_ms))
+  end
+  change_counter(group.queue, 'running', -group.size)
+  change_counter(group.queue, 'succeeded', group.size)
+  count_attempts(group.name, release, 'succeeded', group.duration_ms, group.size)
+end
+
 -- Tries to store results on the fast path. `values` holds the `outcomes` arguments of tasks/finish,
 -- starting at index `first`. Returns a status per task, or nil without changing anything if the
 -- fast path does not apply. The caller must flush the counters, history and events.
@@ -133,11 +147,12 @@ local function finish_plain(values, first, release)
   local members, ids, keys, results = read_plain_outcomes(values, first)
   if not members then return nil end
   if #members == 0 then return {} end
-  -- Read the low-memory flag in the same MGET as the records, to save a command.
-  keys[#keys + 1] = KEYS[1] .. 'short-of-memory'
+  -- Read the state of the memory in the same MGET as the records, to save commands.
+  keys[#members + 1] = KEYS[1] .. 'short-of-memory'
+  keys[#members + 2] = KEYS[1] .. 'kept-results:bytes'
   local texts = redis.call('MGET', unpack(keys))
-  local is_short_of_memory = texts[#keys]
-  local groups, head_ends = group_plain_claims(members, texts, release)
+  local is_short_of_memory = texts[#members + 1]
+  local groups, head_ends = group_plain_claims(members, texts, release, texts[#members + 2])
   if not groups then return nil end
 
   -- ZREM must be the first write. It needs no memory, so Redis then allows the script's other
@@ -145,14 +160,21 @@ local function finish_plain(values, first, release)
   redis.call('ZREM', KEYS[1] .. 'lease', unpack(members))
   local sub = string.sub
   local statuses = {}
+  local kept_ids, kept_bytes = {}, 0
   for i = 1, #members do
     local group = groups[i]
     local fence = sub(members[i], LENGTH.ID + 2)
     local args = sub(texts[i], head_ends[i] + 1)
     local text = STATE.SUCCEEDED .. '3 ' .. fence .. group.new_head .. args .. '\n' .. results[i]
-    redis.call('SET', keys[i], text, 'PX', group.ttl_ms)
+    if group.keeps_values and results[i] ~= 'null' then
+      local KEPT_S = '86400' -- KEPT_RESULTS.MS in seconds, as a string to save its conversion.
+      redis.call('SET', keys[i], text, 'EX', KEPT_S)
+      kept_ids[#kept_ids + 1] = ids[i]
+      kept_bytes = kept_bytes + #text
+    else
+      redis.call('SET', keys[i], text, 'PX', group.ttl_ms)
+    end
     if #args >= LENGTH.SPARE_ARGUMENTS_MIN then
-      --- @include tasks/lib/spare_data
       list_spare('arguments', ids[i], tonumber(group.ttl_ms))
     end
     if is_short_of_memory and results[i] == 'null' then
@@ -165,17 +187,11 @@ local function finish_plain(values, first, release)
     add_event(ids[i], 'succeeded', group, '')
     add_to_history(group.summary, ids[i])
     local is_last_of_group = group ~= groups[i + 1]
-    if is_last_of_group then
-      if group.messages then notify_reply_lists(group.reply_to, group.messages) end
-      if group.spare_results then
-        --- @include tasks/lib/spare_data
-        list_spare('results', table.concat(group.spare_results, ' '), tonumber(group.ttl_ms))
-      end
-      change_counter(group.queue, 'running', -group.size)
-      change_counter(group.queue, 'succeeded', group.size)
-      count_attempts(group.name, release, 'succeeded', group.duration_ms, group.size)
-    end
+    if is_last_of_group then report_plain_group(group, release) end
     statuses[i] = 'ok'
   end
+  if kept_bytes > 0 then keep_results(table.concat(kept_ids), kept_bytes) end
   return statuses
 end
+
+return { finish_plain = finish_plain }

@@ -26,3 +26,5 @@ local function read_plain_spec(spec)
   if string.find(options, END_NOTICE.HEADER, 1, true) then return nil end
   return queue, name, options
 end
+
+return { read_plain_spec = read_plain_spec }

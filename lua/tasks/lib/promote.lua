@@ -8,26 +8,35 @@ call also adds a member, so that a later call continues the work.
 Whenever a worker asks for tasks, that call also fires as many due timers as its work budget
 (lib/work) allows. If no worker is asking, the supervisor fires them.
 ]]
---- @include tasks/lib/suspend
---- @include tasks/lib/cancel
---- @include flows/lib/propagate_completion
---- @include lib/clock
---- @include lib/event
---- @include lib/work
---- @include limits/lib/limit_state
---- @include shards/lib/outbox
---- @include tasks/lib/finalize_task
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/record
---- @include tasks/lib/retention
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import set_work_left, spend_work, work_left from lib/work
+--- @import flows/lib/propagate_completion as flows
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/ordered_waiting as order
+--- @import limits/lib/shared_limits as shared
+--- @import limits/lib/step_limits as steps
+--- @import is_on_other_shard from shards/lib/outbox
+--- @import check_remote, probe_sender from shards/lib/remote_waits
+--- @import cancel_task, request_cancel from tasks/lib/cancel
+--- @import tasks/lib/clean_up_run as clean_up_run
+--- @import continue_long_search from tasks/lib/cycle
+--- @import add_unreadable_dead_letter, drop_task, end_task from tasks/lib/finalize_task
+--- @import propagate_completions, reason_json, remove_from_backlog from tasks/lib/finalize_task
+--- @import make_ready, task_bytes from tasks/lib/make_ready
+--- @import change_counter from tasks/lib/queue
+--- @import add_flag, enter_state, has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import save_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
+--- @import tasks/lib/suspend as waits
+
 -- Fires the timers in ZSET due whose time has come, and returns how many it handled. The helper
 -- functions are nested, so that they are not even defined when no timer is due.
 local function run_due()
   -- Always allow a few timers to fire, even if tasks/finish has already used up the work budget
   -- (lib/work).
   local WORK_MIN = 10 * WORK.PER_TRANSITION
-  set_work_left(math.max(work_left, WORK_MIN))
+  set_work_left(math.max(work_left(), WORK_MIN))
 
   local function promote_one(task, goes_first)
     -- A flow's timer node has no handler, and succeeds when its delay ends.
@@ -35,13 +44,11 @@ local function run_due()
       remove_from_backlog(task)
       return end_task(task, STATE.SUCCEEDED, 'null', '')
     end
-    task.state = STATE.READY
-    task.version = task.version + 1
-    task.since = now
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    enter_state(task, STATE.READY)
+    save_record(task)
     change_counter(task.queue, 'scheduled', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
-    local hold_back = has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back
+    local hold_back = has_flag(task, FLAG.HAS_PLACE) and order.hold_back
     make_ready(task, goes_first or has_flag(task, FLAG.CACHED), hold_back)
     add_event(task.id, 'ready', task)
   end
@@ -49,17 +56,17 @@ local function run_due()
   -- Resumes a task whose step was delayed by a limit. The limit now has capacity reserved for the
   -- step, so the task goes to the head of its ready list to use that capacity promptly.
   local function resume_parked(task)
-    if not get_limits().steps().take_turn(task) then return end
+    if not steps.take_turn(task) then return end
     redis.call('ZREM', KEYS[1] .. 'due', task.id)
     promote_one(task, true)
   end
 
   local function end_snooze(task)
     local OUTCOME_MS = 50
-    -- The plan's driver task is about to sleep, but its worker has not reported that yet. A running
+    -- The task is about to snooze, but its worker has not reported that yet. A running
     -- task cannot be woken, so try again shortly.
     if task.state == STATE.RUNNING then
-      redis.call('ZADD', KEYS[1] .. 'due', now + OUTCOME_MS, DUE.PLAN_CHANGE .. task.id)
+      redis.call('ZADD', KEYS[1] .. 'due', now + OUTCOME_MS, DUE.END_SNOOZE .. task.id)
     elseif task.state == STATE.SCHEDULED then
       redis.call('ZREM', KEYS[1] .. 'due', task.id)
       promote_one(task, true)
@@ -81,13 +88,13 @@ local function run_due()
       remove_from_backlog(task)
       return end_task(task, STATE.FAILED, reason_json('timeout', 'its wait timed out'), 'timeout')
     end
-    get_waits().time_out(task)
+    waits.time_out(task)
   end
 
   local function fail_for_cycle(task, path)
     if not path then return end
     remove_from_backlog(task)
-    end_task(task, STATE.FAILED, cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+    end_task(task, STATE.FAILED, cjson.encode(waits.cycle_error(path)), 'dependency-cycle')
   end
 
   local function pass_total_timeout(task)
@@ -97,14 +104,14 @@ local function run_due()
       -- clean_up_run.grant allows one only while this timer is pending.
       if task.state == STATE.RUNNING or has_ended(task) then return end
       remove_from_backlog(task)
-      get_clean_up_run().finish(task, false)
+      clean_up_run.finish(task, false)
     elseif string.find(STATE.READY .. STATE.SCHEDULED .. STATES.BLOCKED, task.state, 1, true) then
-      if get_clean_up_run().begin(task, FLAG.TOTAL_TIMEOUT_PASSED, 'deadline') then return end
+      if clean_up_run.begin(task, FLAG.TOTAL_TIMEOUT_PASSED, 'deadline') then return end
       remove_from_backlog(task)
       end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
     elseif task.state == STATE.RUNNING then
       add_flag(task, FLAG.TOTAL_TIMEOUT_PASSED)
-      redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+      save_record(task)
       request_cancel(task, 'deadline')
     end
   end
@@ -118,7 +125,8 @@ local function run_due()
     local rivals, called = unpack(redis.call('HMGET', key, 'rivals', 'called'))
     local unneeded = rivals or ''
     local first = tonumber(called) or 0
-    local last = math.min(first + math.ceil(work_left / WORK.PER_TRANSITION), #unneeded / LENGTH.ID)
+    local last =
+      math.min(first + math.ceil(work_left() / WORK.PER_TRANSITION), #unneeded / LENGTH.ID)
     for at = first, last - 1 do
       local task = load_record(string.sub(unneeded, LENGTH.ID * at + 1, LENGTH.ID * at + LENGTH.ID))
       spend_work(WORK.PER_TRANSITION)
@@ -132,13 +140,12 @@ local function run_due()
   end
 
   -- Continues a search for dependency cycles, which an earlier call had no time to finish. `name`
-  -- identifies the search, and consists of two task IDs; see flows/lib/cycle. `id` is the second
+  -- identifies the search, and consists of two task IDs; see tasks/lib/cycle. `id` is the second
   -- ID, and `task` is its record or nil.
   local function continue_cycle_search(name, id, task)
-    local waits = get_waits()
     local is_blocked = task and string.find(STATES.BLOCKED, task.state, 1, true)
     local may_be_waiting = is_blocked or is_on_other_shard(id)
-    fail_for_cycle(task, waits.continue_long_search(name, may_be_waiting, waits.probe_sender))
+    fail_for_cycle(task, continue_long_search(name, may_be_waiting, probe_sender))
   end
 
   -- Fires a timer that acts on an existing task. `kind` is the timer's DUE prefix, or "" for the
@@ -151,10 +158,10 @@ local function run_due()
     elseif kind == DUE.WAIT_TIMEOUT then
       time_out_wait(task)
     elseif kind == DUE.WAIT_EDGES then
-      fail_for_cycle(task, get_waits().next_page(task))
+      fail_for_cycle(task, waits.next_page(task))
     elseif kind == DUE.KEPT_PERMITS then
-      get_limits().stop_keeping(task)
-    elseif kind == DUE.PLAN_CHANGE then
+      limits.stop_keeping(task)
+    elseif kind == DUE.END_SNOOZE then
       end_snooze(task)
     elseif kind == DUE.STEP_TURN then
       resume_parked(task)
@@ -167,26 +174,26 @@ local function run_due()
     -- The timer's kind is its first letter. A plain task ID begins with a digit, so its kind is "".
     local kind = string.match(member, '^%l?')
     local id = string.sub(member, -LENGTH.ID)
-    if kind == DUE.RETENTION then return get_retention().review(id) end
+    if kind == DUE.RETENTION then return retention.review(id) end
     local task = load_record(id)
     if kind == DUE.LIMIT_ROOM then
-      get_limits().handle_due(string.sub(member, 2))
+      limits.handle_due(string.sub(member, 2))
     elseif kind == DUE.PERMIT_CHECK then
-      get_limits().shared().check_permit(id)
+      shared.check_permit(id)
     elseif kind == DUE.STEP_CHECK then
-      get_limits().steps().check(string.sub(member, 2))
+      steps.check(string.sub(member, 2))
     elseif kind == DUE.REMOTE_WAIT then
-      get_waits().check_remote(id, task)
+      check_remote(id, task)
     elseif kind == DUE.CYCLE_SEARCH then
       continue_cycle_search(string.sub(member, 2), id, task)
     elseif kind == DUE.CANCEL_PARENTS then
       cancel_unneeded(id)
     elseif kind == DUE.FLOW_RETRY then
-      get_flows().continue_retry(id)
+      flows.continue_retry(id)
     elseif kind == DUE.FLOW_CANCEL then
-      get_flows().continue_cancel(id)
+      flows.continue_cancel(id)
     elseif kind == DUE.NEXT_EDGES then
-      get_flows().propagate({ get_flows().resume(id, task) })
+      flows.propagate({ flows.resume(id, task) })
     elseif task then
       handle_for_task(kind, task)
     elseif kind == '' or kind == DUE.WAIT_TIMEOUT then
@@ -194,7 +201,7 @@ local function run_due()
     end
   end
 
-  local members_max = math.ceil(work_left / WORK.PER_TRANSITION)
+  local members_max = math.ceil(work_left() / WORK.PER_TRANSITION)
   local members =
     redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, members_max)
   for handled, member in ipairs(members) do
@@ -202,7 +209,7 @@ local function run_due()
     if redis.call('ZREM', KEYS[1] .. 'due', member) == 1 then handle(member) end
     propagate_completions()
     spend_work(WORK.PER_TRANSITION)
-    if work_left <= 0 then return handled end
+    if work_left() <= 0 then return handled end
   end
   return #members
 end
@@ -216,3 +223,5 @@ local function promote()
   next_due = redis.call('ZRANGE', KEYS[1] .. 'due', '0', '0', 'WITHSCORES')
   return tonumber(next_due[2]), taken
 end
+
+return { promote = promote }

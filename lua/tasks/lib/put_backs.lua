@@ -15,7 +15,8 @@ HASH put-backs:<id> exists while the task has FLAG.WAS_PUT_BACK:
   retry_ms  for a held task: the shortest delay between retries, or 0 for no retries
   started_ms  for a suspect: when its latest run began; see tasks/start_suspect
 ]]
---- @include tasks/lib/record
+--- @import add_flag, has_flag, remove_flag from tasks/lib/record
+
 -- Records that a task has to run again without having used an attempt. `reason` is shown to users
 -- after the words "It was put back, because". The caller must write the record.
 local function count_put_back(task, reason)
@@ -31,3 +32,5 @@ local function forget_put_backs(task)
   remove_flag(task, FLAG.WAS_PUT_BACK)
   redis.call('DEL', KEYS[1] .. 'put-backs:' .. task.id)
 end
+
+return { count_put_back = count_put_back, forget_put_backs = forget_put_backs }

@@ -27,7 +27,9 @@ that a single HGET reads them.
 coordq/work/tasks/queues/calls.py parses a queue's `settings` by position, and minute_counts.py in
 the same folder parses the counts per minute.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+--- @import offer_room from tasks/lib/backlog
+
 local settings_cache, counter_changes = {}, {}
 
 -- Returns a queue's settings, cached for this call. Pass `have_changed` to read them again.
@@ -60,47 +62,6 @@ local function change_counter(name, field, by)
     counter_changes[name] = queue
   end
   queue[field] = (queue[field] or 0) + by
-end
-
--- Calls count_reserved of flows/lib/reserved_room, loading that library only when it is needed.
-local function read_reservations(text)
-  --- @include flows/lib/reserved_room
-  return count_reserved(text)
-end
-
--- Returns the number of tasks and of bytes that count against a queue's capacity. This covers ready
--- and scheduled tasks. The number of tasks also includes room reserved for starting flows.
-local function backlog_of(name)
-  local ready, scheduled, bytes, reserved = unpack(
-    redis.call('HMGET', KEYS[1] .. 'queue:' .. name, 'ready', 'scheduled', 'bytes', 'reserved')
-  )
-  local backlog = (tonumber(ready) or 0) + (tonumber(scheduled) or 0)
-  if reserved then backlog = backlog + read_reservations(reserved) end
-  return backlog, tonumber(bytes) or 0
-end
-
--- Wakes producers that are blocked on a full queue, by pushing a token to LIST space:<name> for
--- each task that now fits. `wanted_text` is the time when a producer last found the queue full.
--- Blocked producers update that time at least every two seconds, so a much older time means that no
--- producer is waiting.
-local function wake_producers(name, settings, wanted_text)
-  local WANTED_MS = 2500
-  local wanted = tonumber(wanted_text or 0)
-  if not wanted or now - wanted > WANTED_MS then return end
-  local tasks, bytes = backlog_of(name)
-  if settings.high > 0 and tasks > settings.low then return end
-  if settings.max_bytes > 0 and bytes >= settings.max_bytes then return end
-  local key = KEYS[1] .. 'space:' .. name
-  local room = settings.high > 0 and math.max(1, math.min(64, settings.high - tasks)) or 64
-  -- With several shards, wake only one producer, because the other shards may be full.
-  if redis.call('HEXISTS', KEYS[1] .. 'queue:' .. name, 'share') == 1 then room = 1 end
-  local tokens = {}
-  for i = 1, room - redis.call('LLEN', key) do
-    tokens[i] = '1'
-  end
-  if #tokens == 0 then return end
-  redis.call('RPUSH', key, unpack(tokens))
-  redis.call('PEXPIRE', key, WANTED_MS)
 end
 
 -- Adds to the totals of the current minute. `changes` are arguments of BITFIELD.
@@ -172,13 +133,14 @@ local function write_counters()
       if not is_counted then redis.pcall('HDEL', key, 'waiting_bytes') end
     end
     local settings = get_queue_settings(name)
-    if settings.bounded then
-      local key = KEYS[1] .. 'queue:' .. name
-      local wanted, reserved = unpack(redis.call('HMGET', key, 'wanted', 'reserved'))
-      if reserved and read_reservations(reserved) == 0 then redis.call('HDEL', key, 'reserved') end
-      wake_producers(name, settings, wanted)
-    end
+    if settings.bounded then offer_room(name, settings) end
   end
   counter_changes = {}
   if #increments > 0 then write_minute_counts(increments) end
 end
+
+return {
+  get_queue_settings = get_queue_settings,
+  change_counter = change_counter,
+  write_counters = write_counters,
+}

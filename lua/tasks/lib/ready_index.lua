@@ -3,13 +3,14 @@ tasks/lib/ready_index: updates a queue's index of ready lists after a list has c
 
 Claims update the index themselves. See tasks/lib/ready_lists for the keys.
 ]]
---- @include tasks/lib/ready_lists
---- @include tasks/lib/tenant_fairness
+--- @import rank_list from tasks/lib/ready_lists
+--- @import tasks/lib/tenant_fairness as fairness
+
 -- Updates a ready list's score in the queue's index, based on its first entry. Returns a true value
 -- if the list is not empty.
 local function update_ready_index(queue, list)
   if string.sub(list, -1) == '~' then
-    get_fairness().update_index(queue, list)
+    fairness.update_index(queue, list)
     return redis.call('EXISTS', KEYS[1] .. 'fair:' .. queue .. ':' .. list) == 1
   end
   local first = redis.call('LINDEX', KEYS[1] .. 'ready:' .. queue .. ':' .. list, 0)
@@ -24,5 +25,10 @@ local function remove_from_ready_index(queue, list)
   if not cut then return redis.call('ZREM', KEYS[1] .. 'ready-index:' .. queue, list) end
   local fair_list = string.sub(list, 1, cut)
   redis.call('ZREM', KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, string.sub(list, cut + 1))
-  return get_fairness().update_index(queue, fair_list)
+  return fairness.update_index(queue, fair_list)
 end
+
+return {
+  update_ready_index = update_ready_index,
+  remove_from_ready_index = remove_from_ready_index,
+}

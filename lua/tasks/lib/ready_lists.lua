@@ -24,7 +24,8 @@ event. That stream exists only while there is such a worker.
 coordq/work/claims/calls.py and coordq/fleet/demand/model.py parse the names of ready lists by
 position.
 ]]
---- @include tasks/lib/queue
+--- @import get_queue_settings from tasks/lib/queue
+
 -- Returns when the task in a ready list entry became ready. This is the timestamp appended to the
 -- ID if there is one, and otherwise the creation time within the ID.
 local function ready_ms_of(entry)
@@ -55,7 +56,6 @@ local function rank_list(queue, list, first)
   redis.call('ZADD', key, ready_rank(first, list, get_queue_settings(queue).strict), list)
 end
 
---- @include tasks/lib/tenant_fairness
 -- Returns a ready list's route, which is its name without the priority and tenant.
 local function route_of(list)
   local cut = string.find(list, '~', 1, true)
@@ -92,36 +92,11 @@ local function wake_workers(queue, list, entries, has_event)
   add_markers(queue, route_of(list), math.min(entries, MARKERS_MAX), has_event)
 end
 
--- Registers a route, "<task name>@<requirement>". If it is new, wakes the queue's workers so that
--- they check whether they meet the requirement.
-local function register_route(queue, route)
-  --- @include tasks/lib/routes
-  local member = queue .. ' ' .. route
-  if redis.call('ZSCORE', KEYS[1] .. 'routes', member) then return end
-  redis.call('ZADD', KEYS[1] .. 'routes', next_routes_version(), member)
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
-end
-
--- Adds entries to a ready list, updates the index and the routes, and wakes workers.
-local function push_ready(queue, list, entries, at_head)
-  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  local length = redis.call(at_head and 'LPUSH' or 'RPUSH', key, unpack(entries))
-  local was_empty = length == #entries
-  if at_head or was_empty then
-    local cut = string.find(list, '~', 1, true)
-    if not cut then
-      rank_list(queue, list, at_head and entries[#entries] or entries[1])
-    elseif was_empty then
-      get_fairness().add_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
-    else
-      get_fairness().update_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
-    end
-  end
-  -- Appending one task to a non-empty list needs no wake-up. The wake-up for the earlier tasks is
-  -- still pending, or a worker has received it and is about to claim.
-  if at_head or was_empty or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
-  if was_empty and string.find(route_of(list), '@', 1, true) then
-    register_route(queue, route_of(list))
-  end
-end
+return {
+  ready_ms_of = ready_ms_of,
+  ready_rank = ready_rank,
+  rank_list = rank_list,
+  route_of = route_of,
+  add_markers = add_markers,
+  wake_workers = wake_workers,
+}

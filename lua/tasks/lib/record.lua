@@ -18,19 +18,16 @@ A record is one string and not a hash, because MGET and MSET then read and write
 two commands, and because it takes half the memory.
 
 A "task" in these scripts is the table that parse_record returns. Changing its fields stores
-nothing: the caller writes format_record(task) to STRING t:<id>.
+nothing: the caller calls save_record, or writes format_record(task) to STRING t:<id>.
 
-Some code reads or writes the text itself, to save the time of parsing all of it. If you change the
-format, update these places too:
-
-  the whole record     tasks/lib/plain_enqueue, plain_claim and plain_finish, the fast paths
-  its first line       tasks/get_queues, flows/get_graph_page, flows/lib/cycle
-  its spec             tasks/purge_queue, tasks/lib/given_id, flows/get_graph_page
-  args and outcome     tasks/get_records, tasks/lib/given_id, grant_claims, outcome and retention
-  in Python            coordq/work/tasks/record.py, and calls/claim.py beside it
+This is the only parser in Lua, apart from the fast paths in tasks/lib/plain_enqueue, plain_claim
+and plain_finish, which compare whole lines. Python has its own in coordq/work/tasks/record.py and
+calls/claim.py beside it.
 
 coordq/work/tasks/options/spec.py parses the spec line.
 ]]
+--- @import now from lib/clock
+
 -- Parses a task record into a table. Returns nil if the text is not a valid record.
 local function parse_record(text)
   -- First try the short status line of a new task, such as "q1", and then the full form. Each
@@ -84,6 +81,30 @@ local function load_record(id)
   return task
 end
 
+-- Returns the task `id` like load_record, but `text` may end anywhere after the spec line. So the
+-- time does not grow with the size of the arguments, and the task must not be written back.
+local function load_head(id)
+  local size = 512
+  while true do
+    local text = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', string.format('%d', size - 1))
+    if type(text) ~= 'string' then return nil end
+    local task = parse_record(text)
+    if task then task.id = id end
+    if task or #text < size then return task end
+    size = size * 8
+  end
+end
+
+-- Returns the STATE of the task `id`, or "" if it has no record.
+local function load_state(id)
+  local state = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, '0', '0')
+  return type(state) == 'string' and state or ''
+end
+
+local function is_unfinished(id)
+  return string.find(load_state(id), '[' .. STATES.UNFINISHED .. ']') ~= nil
+end
+
 -- Returns the position in `task.text` at which the line of arguments ends.
 local function args_end(task)
   local newline = string.find(task.text, '\n', task.args_start, true)
@@ -109,6 +130,17 @@ local function format_record(task, outcome)
     return status .. string.sub(task.text, task.status_end, args_end(task)) .. '\n' .. outcome
   end
   return status .. string.sub(task.text, task.status_end)
+end
+
+local function save_record(task)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+end
+
+-- Moves a task to a new state. The caller writes the record.
+local function enter_state(task, state)
+  task.state = state
+  task.version = task.version + 1
+  task.since = now
 end
 
 -- Returns the record's outcome line, or nil if it has none.
@@ -181,3 +213,24 @@ end
 local function is_worker_child(name)
   return string.find(name, '/%d') ~= nil
 end
+
+return {
+  parse_record = parse_record,
+  load_record = load_record,
+  load_head = load_head,
+  load_state = load_state,
+  is_unfinished = is_unfinished,
+  args_end = args_end,
+  format_record = format_record,
+  save_record = save_record,
+  enter_state = enter_state,
+  outcome_of = outcome_of,
+  has_flag = has_flag,
+  has_any_flag = has_any_flag,
+  add_flag = add_flag,
+  remove_flag = remove_flag,
+  option = option,
+  has_ended = has_ended,
+  runs_under = runs_under,
+  is_worker_child = is_worker_child,
+}

@@ -3,17 +3,18 @@ tasks/lib/release_unique_key: frees the unique key of a task that ends.
 
 See tasks/lib/unique_keys and tasks/lib/supersede. This is a part of tasks/lib/finalize_task.
 ]]
---- @include limits/lib/limit_state
---- @include tasks/lib/supersede
---- @include tasks/lib/record
---- @include tasks/lib/retention
+--- @import limits/lib/limit_state as limits
+--- @import result_ttl_ms from tasks/lib/expiring_record
+--- @import add_flag, has_flag, option from tasks/lib/record
+--- @import supersede_last_call from tasks/lib/supersede
+
 -- Wakes the newer task with the same unique key, if one was waiting for `task` to end
 -- (UNIQUE_MODE.KEEP_LAST).
 local function release_later_call(task, digest)
   local key = KEYS[1] .. 'earlier-call:' .. digest
   if redis.pcall('GET', key) ~= task.id then return end
   redis.call('DEL', key)
-  get_limits().wake('once:' .. digest)
+  limits.wake('once:' .. digest)
 end
 
 local function remember_last_call(task, digest, was_holder)
@@ -49,6 +50,8 @@ local function release_unique_key(task, digest)
   local is_held_for_a_time = keeps_key(task, key)
   if is_holder and not is_held_for_a_time then redis.call('DEL', key) end
   if not option(task, OPTION.UNIQUE_MODE) then return end
+  local HOUR_MS = '3600000'
+  redis.call('PEXPIRE', KEYS[1] .. 'newest-call:' .. digest, HOUR_MS)
   local last_call_key = KEYS[1] .. 'last-call:' .. digest
   if redis.pcall('GET', last_call_key) == task.id then redis.call('DEL', last_call_key) end
   -- A failed or cancelled task can be requeued. A succeeded task can run again only by being
@@ -56,3 +59,5 @@ local function release_unique_key(task, digest)
   local may_run_again = task.state ~= STATE.SUCCEEDED or has_flag(task, FLAG.HAS_JOURNAL)
   if may_run_again then remember_last_call(task, digest, is_holder) end
 end
+
+return { release_unique_key = release_unique_key }

@@ -12,3 +12,5 @@ local function remove_edge(parent_id, edge)
   local at = redis.call('LPOS', KEYS[1] .. 'children:' .. parent_id, edge, 'RANK', -1)
   if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent_id, at, NO_EDGE) end
 end
+
+return { NO_EDGE = NO_EDGE, remove_edge = remove_edge }

@@ -5,7 +5,8 @@ A script calls begin_audit first, passes each problem to report_problem, and ret
 Every script is atomic and leaves the keys consistent, so an inconsistency seen within one script is
 real, and never a race.
 ]]
---- @include lib/event
+--- @import add_event, write_events from lib/event
+
 local repairing = false
 local audit_epoch = '0'
 local findings = {} -- a flat list of pairs: an ID or name, and a description of its problem
@@ -40,3 +41,10 @@ local function report_problem(subject, task, what, remedy, fix)
   add_event(shown, 'repaired', about, description)
   write_events()
 end
+
+return {
+  findings = findings,
+  begin_audit = begin_audit,
+  zset_has = zset_has,
+  report_problem = report_problem,
+}

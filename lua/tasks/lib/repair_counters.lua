@@ -1,7 +1,8 @@
 --[[
 tasks/lib/repair_counters: corrects a queue's stored counters after its tasks were recounted.
 ]]
---- @include tasks/lib/repair
+--- @import report_problem from tasks/lib/repair
+
 -- Corrects a queue's stored counters. `actual` maps counter names to their true values, where those
 -- are known.
 --
@@ -28,3 +29,5 @@ local function repair_counters(queue, actual)
     end
   end
 end
+
+return { repair_counters = repair_counters }

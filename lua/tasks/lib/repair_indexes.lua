@@ -4,10 +4,14 @@ tasks/lib/repair_indexes: repairs index entries that disagree with their tasks' 
 Each function takes one index entry that an audit suspects, and checks the entry again, because the
 data may have changed since the audit read it. tasks/repair_inconsistency calls these functions.
 ]]
---- @include tasks/lib/dead_letters
---- @include tasks/lib/finalize_task
---- @include tasks/lib/ready_index
---- @include tasks/lib/repair
+--- @import tasks/lib/dead_letters as dead_letters
+--- @import ready_list_of from tasks/lib/make_ready
+--- @import update_ready_index from tasks/lib/ready_index
+--- @import wake_workers from tasks/lib/ready_lists
+--- @import has_ended, has_flag, load_record, option, runs_under from tasks/lib/record
+--- @import report_problem, zset_has from tasks/lib/repair
+--- @import tasks/lib/tenant_fairness as fairness
+
 -- Removes a stale lease, given as "<task ID>|<fencing token>". A lease is stale unless its task is
 -- running with that token.
 local function repair_lease(member)
@@ -29,7 +33,7 @@ local function ends_by_itself(kind, subject)
   -- A limiter's timer may outlive its waiting tasks. For example, a task of another shard can move
   -- on to wait for another limiter, and shard 0 forgets a task that has stopped asking.
   if kind == DUE.LIMIT_ROOM then return true end
-  if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN or kind == DUE.PLAN_CHANGE then return true end
+  if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN or kind == DUE.END_SNOOZE then return true end
   return kind == DUE.PERMIT_CHECK or kind == DUE.REMOTE_WAIT or kind == DUE.CYCLE_SEARCH
 end
 
@@ -179,7 +183,7 @@ local function repair_ready_list(queue_and_list)
   local what = 'the index lacked its ready list ' .. list
   report_problem(queue, { queue = queue, name = '-' }, what, 'indexed', function()
     local fair_list, tenant = string.match(list, '^([^~]*~)(.*)$')
-    if tenant then get_fairness().add_tenant(queue, fair_list, tenant) end
+    if tenant then fairness.add_tenant(queue, fair_list, tenant) end
     update_ready_index(queue, fair_list or list)
     -- Send the most wake-ups that one call allows (MARKERS_MAX in wake_workers is 8), because the
     -- list may hold many tasks.
@@ -197,3 +201,15 @@ local function repair_queue(name)
     redis.call('SADD', KEYS[1] .. 'queues', name)
   end)
 end
+
+return {
+  repair_lease = repair_lease,
+  repair_due = repair_due,
+  repair_dead = repair_dead,
+  repair_held_entry = repair_held_entry,
+  repair_cancel = repair_cancel,
+  repair_payload = repair_payload,
+  repair_unique = repair_unique,
+  repair_ready_list = repair_ready_list,
+  repair_queue = repair_queue,
+}

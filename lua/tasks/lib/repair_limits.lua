@@ -6,9 +6,13 @@ tracks the order of its tasks.
 
 Each function checks one limiter or one task. Only the first 250 members of a set are checked.
 ]]
---- @include limits/lib/limit_state
---- @include tasks/lib/ready_lists
---- @include tasks/lib/repair
+--- @import limits/lib/limit_state as limits
+--- @import give_late_place, has_place, ordered_key_of from limits/lib/ordered_keys
+--- @import limits/lib/shared_limits as shared
+--- @import ready_ms_of from tasks/lib/ready_lists
+--- @import has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import report_problem, zset_has from tasks/lib/repair
+
 local LIMIT_ENTRIES_MAX = 250
 
 -- Frees the permits of tasks that are neither running nor awaiting a restart after a crash.
@@ -18,14 +22,14 @@ local function repair_limit_permits(limiter)
     local task = load_record(id)
     local has_permit = not task
       and zset_has('due', DUE.PERMIT_CHECK .. id)
-      and get_limits().shared().load_permit(id)
+      and shared.load_permit(id)
     local is_active = task and (task.state == STATE.RUNNING or task.state == STATE.READY)
     local holds_permits = is_active and has_flag(task, FLAG.HOLDS_PERMITS)
     if not has_permit and not holds_permits then
       local what = 'it held a permit of limit ' .. limiter .. ' without running'
       report_problem(id, task, what, 'freed', function()
         redis.call('ZREM', KEYS[1] .. 'permits:' .. limiter, id)
-        get_limits().wake(limiter)
+        limits.wake(limiter)
       end)
     end
   end
@@ -38,16 +42,16 @@ local function repair_permit_holder(task)
   if not has_flag(task, FLAG.HOLDS_PERMITS) then return end
   if task.state == STATE.READY and not zset_has('due', DUE.KEPT_PERMITS .. task.id) then
     report_problem(task.id, task, 'its reserved permits had no expiry', 'expiry set', function()
-      get_limits().keep_for_a_minute(task)
+      limits.keep_for_a_minute(task)
     end)
   end
   local is_known = false
-  for _, limiter in ipairs(get_limits().limiters_of(task)) do
+  for _, limiter in ipairs(limits.limiters_of(task)) do
     is_known = is_known or zset_has('permits:' .. limiter, task.id)
   end
   if is_known then return end
-  for _, limiter in ipairs(get_limits().limiters_of(task)) do
-    local limit = get_limits().get(limiter)
+  for _, limiter in ipairs(limits.limiters_of(task)) do
+    local limit = limits.get(limiter)
     if limit and not limit.is_remote and limit.concurrency > 0 then
       local what = 'limit ' .. limiter .. ' did not count its permit'
       report_problem(task.id, task, what, 'counted', function()
@@ -67,7 +71,7 @@ local function repair_limit_order(limiter)
       local what = 'it had a place in ordered key ' .. limiter .. ' after its end'
       report_problem(id, task, what, 'removed', function()
         redis.call('ZREM', key, id)
-        get_limits().wake(limiter)
+        limits.wake(limiter)
       end)
     end
   end
@@ -78,13 +82,12 @@ end
 -- creation time.
 local function repair_place(task)
   if not option(task, OPTION.LIMITS) then return end
-  local order = get_limits().order()
-  local limiter, refusal = order.key_of(task)
-  if not limiter or refusal or order.has_place(task, limiter) then return end
+  local limiter, refusal = ordered_key_of(task)
+  if not limiter or refusal or has_place(task, limiter) then return end
   local what = 'it had no place in ordered key ' .. limiter
   report_problem(task.id, task, what, 'placed by its age', function()
-    order.give_late_place(task, limiter)
-    get_limits().wake(limiter)
+    give_late_place(task, limiter)
+    limits.wake(limiter)
   end)
 end
 
@@ -115,12 +118,20 @@ local function repair_limit_waiting(limiter)
       redis.call('SADD', KEYS[1] .. 'limits-with-waiting', limiter)
     end)
   end
-  local room, later = get_limits().free_places(limiter, first)
-  if room == 0 and later >= get_limits().FOREVER or zset_has('due', DUE.LIMIT_ROOM .. limiter) then
+  local room, later = limits.free_places(limiter, first)
+  if room == 0 and later >= limits.FOREVER or zset_has('due', DUE.LIMIT_ROOM .. limiter) then
     return
   end
   local what = 'tasks waiting for this limit had no wake-up time'
   report_problem(limiter, nil, what, 'woken', function()
-    get_limits().wake(limiter)
+    limits.wake(limiter)
   end)
 end
+
+return {
+  repair_limit_permits = repair_limit_permits,
+  repair_permit_holder = repair_permit_holder,
+  repair_limit_order = repair_limit_order,
+  repair_place = repair_place,
+  repair_limit_waiting = repair_limit_waiting,
+}

@@ -1,11 +1,20 @@
 --[[
 tasks/lib/repair_task: makes everything that is stored about a task agree with its record.
 ]]
---- @include tasks/lib/dead_letters
---- @include tasks/lib/release_claim
---- @include tasks/lib/repair
---- @include tasks/lib/repair_limits
---- @include tasks/lib/repair_waits
+--- @import now from lib/clock
+--- @import limits/lib/limit_state as limits
+--- @import tasks/lib/dead_letters as dead_letters
+--- @import remove_from_backlog from tasks/lib/finalize_task
+--- @import tasks/lib/hold as hold
+--- @import encode_ms, ready_list_of from tasks/lib/make_ready
+--- @import push_ready, register_route from tasks/lib/push_ready
+--- @import route_of, wake_workers from tasks/lib/ready_lists
+--- @import args_end, has_any_flag, has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import release_claim from tasks/lib/release_claim
+--- @import report_problem, zset_has from tasks/lib/repair
+--- @import repair_permit_holder, repair_place from tasks/lib/repair_limits
+--- @import fail_task, repair_suspended, repair_waiting from tasks/lib/repair_waits
+
 local function repair_unreadable(id)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 or zset_has('dead', id) then return end
   local what = 'its record was not written by coordq'
@@ -42,14 +51,14 @@ end
 local function repair_held(task)
   if not has_flag(task, FLAG.HELD) or zset_has('held', task.id) then return end
   report_problem(task.id, task, 'a held task that was not listed', 'listed', function()
-    get_hold().list(task.id)
+    hold.list(task.id)
   end)
 end
 
 local function repair_failed(task)
   if zset_has('dead', task.id) or has_flag(task, FLAG.PURGED) then return end
   report_problem(task.id, task, 'a dead letter that was not listed', 'listed', function()
-    dead_letters.index().add(task)
+    dead_letters.add(task)
   end)
 end
 
@@ -119,7 +128,7 @@ end
 local function repair_missing_entry(id)
   local task = load_record(id)
   if not task or task.state ~= STATE.READY then return end
-  if get_limits().any_set() and get_limits().find_waiting(task) then return end
+  if limits.any_set() and limits.find_waiting(task) then return end
   local list = ready_list_of(task)
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
   local entry = task.since ~= '0' and id .. encode_ms(tonumber(task.since)) or id
@@ -131,3 +140,5 @@ local function repair_missing_entry(id)
     push_ready(task.queue, list, { entry })
   end)
 end
+
+return { repair_task = repair_task, repair_missing_entry = repair_missing_entry }

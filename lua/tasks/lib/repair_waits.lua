@@ -13,15 +13,22 @@ tasks/repair_inconsistency calls repair_orphan and the functions below it for th
 that an audit suspects. These functions verify each suspicion, since the audit's reads are not
 atomic. Every change goes through report_problem, because an audit may be a dry run.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/repair
+--- @import now, now_us from lib/clock
+--- @import is_on_other_shard from shards/lib/outbox
+--- @import end_task, reason_json, remove_from_backlog from tasks/lib/finalize_task
+--- @import has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import report_problem, zset_has from tasks/lib/repair
+--- @import tasks/lib/retention as retention
+--- @import tasks/lib/suspend as waits
+--- @import open_conditions from tasks/lib/wait_conditions
+
 local function fail_task(task, reason, message)
   end_task(task, STATE.FAILED, reason_json(reason, message), reason)
 end
 
 local function resume_task(task, what)
   report_problem(task.id, task, what, 'resumed', function()
-    get_waits().resume(task, nil, nil)
+    waits.resume(task, nil, nil)
   end)
 end
 
@@ -62,7 +69,7 @@ local function repair_wait_edges(task, wait)
       if not has_edge(id, edge) or not has_flag(other, FLAG.HAS_CHILDREN) then
         local what = 'the end of task ' .. id .. ' would not have woken it'
         report_problem(task.id, task, what, 'registered', function()
-          get_waits().add_child(other, edge)
+          waits.add_child(other, edge)
         end)
       end
     elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
@@ -114,7 +121,7 @@ end
 -- Restores whatever should resume a suspended task: its timer, its index entries, and its links
 -- from the tasks that it waits for.
 local function repair_suspended(task)
-  local wait = get_waits().get(task)
+  local wait = waits.get(task)
   if not wait then return resume_task(task, 'it was suspended without a wait record') end
   if not option(task, OPTION.FLOW) and not zset_has('waiting', task.id) then
     report_problem(task.id, task, 'a task that waits was not listed', 'listed', function()
@@ -131,7 +138,7 @@ local function repair_suspended(task)
   elseif wait.kind == 'time' and not ends_at then
     resume_task(task, 'it slept without a wake-up time')
   end
-  for _, signal in ipairs(get_waits().open_conditions(task, wait, 'signal')) do
+  for _, signal in ipairs(open_conditions(task, wait, 'signal')) do
     local waiters = 'signal-waiters:' .. signal.name
     if not zset_has(waiters, task.id) then
       local what = 'the signal that it waited for would not have woken it'
@@ -252,7 +259,7 @@ local function repair_needs(id)
   end
   if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 or is_on_other_shard(id) then return end
   report_problem(id, nil, 'tasks were kept for a missing task', 'released', function()
-    get_retention().review(id)
+    retention.review(id)
   end)
 end
 
@@ -261,15 +268,27 @@ end
 local function repair_signal_waiter(subject)
   local id, name = string.match(subject, '^([^ ]+) (.*)$')
   local task = load_record(id)
-  local wait = task and get_waits().get(task)
+  local wait = task and waits.get(task)
   -- Keep the entry if the task is not suspended and its wait has several conditions. Such a wait
   -- may stay registered while the task runs, until the task's next wait; see
   -- tasks/lib/wait_conditions.
   if wait and wait.conditions and task.state ~= STATE.SUSPENDED then return end
-  if wait and get_waits().open_conditions(task, wait, 'signal', name)[1] then return end
+  if wait and open_conditions(task, wait, 'signal', name)[1] then return end
   if not zset_has('signal-waiters:' .. name, id) then return end
   local what = 'it listened for a signal that it did not wait for'
   report_problem(id, task, what, 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. name, id)
   end)
 end
+
+return {
+  fail_task = fail_task,
+  repair_suspended = repair_suspended,
+  repair_waiting = repair_waiting,
+  repair_orphan = repair_orphan,
+  repair_waiting_entry = repair_waiting_entry,
+  repair_edge_progress = repair_edge_progress,
+  repair_leftover = repair_leftover,
+  repair_needs = repair_needs,
+  repair_signal_waiter = repair_signal_waiter,
+}

@@ -10,3 +10,5 @@ local function replace_arguments(task, args)
   end
   task.text = string.sub(task.text, 1, task.args_start - 1) .. args
 end
+
+return { replace_arguments = replace_arguments }

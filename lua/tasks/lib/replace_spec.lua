@@ -24,3 +24,10 @@ local function replace_spec(task, spec)
   task.args_start = #head + 1
   task.queue, task.options = string.match(spec, '^([^ ]+) [^ ]+(.*)$')
 end
+
+return {
+  get_option = get_option,
+  with_option = with_option,
+  spec_of = spec_of,
+  replace_spec = replace_spec,
+}

@@ -9,18 +9,23 @@ The start time changes only if the new enqueue has a different OPTION.DELAY. A s
 enqueues would otherwise postpone the task forever. UNIQUE_MODE.DEBOUNCE does restart the delay, but
 never past the unique key's expiry.
 ]]
---- @include blobs/lib/adopt
---- @include lib/clock
---- @include lib/event
---- @include limits/lib/limit_state
---- @include tasks/lib/keep_budgets
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/ready_index
---- @include tasks/lib/record
---- @include tasks/lib/replace_arguments
---- @include tasks/lib/replace_spec
---- @include tasks/lib/restart_timers
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import adopt_blob from blobs/lib/adopt
+--- @import limits/lib/limit_state as limits
+--- @import ordered_key_of from limits/lib/ordered_keys
+--- @import limits/lib/ordered_waiting as order
+--- @import keep_budgets from tasks/lib/keep_budgets
+--- @import make_ready, ready_list_of, task_bytes from tasks/lib/make_ready
+--- @import change_counter from tasks/lib/queue
+--- @import remove_from_ready_index, update_ready_index from tasks/lib/ready_index
+--- @import wake_workers from tasks/lib/ready_lists
+--- @import format_record, has_ended, has_flag, load_record, option from tasks/lib/record
+--- @import remove_flag from tasks/lib/record
+--- @import replace_arguments from tasks/lib/replace_arguments
+--- @import get_option, replace_spec, with_option from tasks/lib/replace_spec
+--- @import restart_timers from tasks/lib/restart_timers
+
 -- Returns the new spec line (queue, name and options) for the replaced task `old`. If `old` was
 -- spawned and the new enqueue does not come from the same parent, the task is detached from that
 -- parent. If it stayed attached, cancelling or rewinding the parent would discard another caller's
@@ -78,13 +83,12 @@ end
 
 -- Returns a string that is equal for tasks with the same queue, ready list and limits.
 local function place_of(task)
-  local limits = (option(task, OPTION.LIMITS) or '') .. (option(task, OPTION.LIMIT_TEMPLATES) or '')
-  return task.queue .. ' ' .. ready_list_of(task) .. ' ' .. limits
+  local named = (option(task, OPTION.LIMITS) or '') .. (option(task, OPTION.LIMIT_TEMPLATES) or '')
+  return task.queue .. ' ' .. ready_list_of(task) .. ' ' .. named
 end
 
 -- Removes a ready task from its ready list and limiters, so that workers cannot claim it there.
 local function leave_ready_list(task)
-  local limits = get_limits()
   limits.remove_waiting(task)
   local list = ready_list_of(task)
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
@@ -99,10 +103,8 @@ end
 -- different ordered limiter (one that runs its tasks in order), also moves the task to that
 -- limiter.
 local function change_limits(old, task, ordered_key)
-  local limits = get_limits()
   limits.release(old)
-  local order = limits.order()
-  local keeps_key = order.key_of(old) == ordered_key
+  local keeps_key = ordered_key_of(old) == ordered_key
   if not keeps_key then order.leave(old) end
   task.flags = old.flags
   if not keeps_key and ordered_key then order.append(task, ordered_key) end
@@ -146,7 +148,7 @@ local function replace_task(id, candidate, args)
 
   count_in_backlog(old, -1, old_bytes)
   if moves and task.state == STATE.READY then
-    make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
+    make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and order.hold_back)
     -- Wake a worker explicitly. Some idle workers watch the event stream, but a "replaced" event
     -- does not wake them.
     wake_workers(task.queue, ready_list_of(task), 1)
@@ -156,3 +158,5 @@ local function replace_task(id, candidate, args)
   add_event(id, 'replaced', task)
   keep_budgets(candidate.stored_spec, { id })
 end
+
+return { replace_task = replace_task }

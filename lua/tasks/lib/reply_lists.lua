@@ -16,3 +16,5 @@ local function notify_reply_lists(reply_lists, messages)
     redis.call('PEXPIRE', key, REPLY_LIST_TTL_MS)
   end
 end
+
+return { notify_reply_lists = notify_reply_lists }

@@ -4,12 +4,26 @@ tasks/lib/requeue_task: makes an ended or scheduled task ready to run again.
 A script first checks with admit_again that the task may be requeued. It then prepares the task's
 journal (see journal/lib/requeue), calls requeue_task, and ends with flush_changes().
 ]]
---- @include tasks/lib/dead_letters
---- @include tasks/lib/admission
---- @include tasks/lib/finalize_task
---- @include tasks/lib/restart_timers
---- @include tasks/lib/replace_spec
---- @include tasks/lib/with_options
+--- @import add_event from lib/event
+--- @import flows/lib/propagate_completion as flows
+--- @import new_retry from flows/lib/retry_flow
+--- @import history/lib/runs as task_runs
+--- @import limits/lib/limit_state as limits
+--- @import ordered_key_of from limits/lib/ordered_keys
+--- @import limits/lib/ordered_waiting as order
+--- @import admit, prepare_candidate from tasks/lib/admission
+--- @import tasks/lib/dead_letters as dead_letters
+--- @import remove_from_backlog from tasks/lib/finalize_task
+--- @import tasks/lib/hold as hold
+--- @import apply_declaration, make_ready, task_bytes from tasks/lib/make_ready
+--- @import forget_put_backs from tasks/lib/put_backs
+--- @import enter_state, has_any_flag, has_ended, has_flag, load_record from tasks/lib/record
+--- @import option, remove_flag, save_record from tasks/lib/record
+--- @import replace_spec, spec_of, with_option from tasks/lib/replace_spec
+--- @import restart_timers from tasks/lib/restart_timers
+--- @import on_task_keys from tasks/lib/task_keys
+--- @import with_options from tasks/lib/with_options
+
 -- Returns whether a requeue would run a flow node too early, because the node ended while still
 -- waiting for its parents. A callback is not too early if the flow has the matching outcome, such
 -- as a failure callback in a failed flow.
@@ -34,7 +48,7 @@ local function find_unfinished_parent(task, succeeded)
   local listed = 0
   for id in string.gmatch(option(task, OPTION.DEPENDS_ON) or '', '[^,]+') do
     local parent = load_record(id)
-    local has_succeeded = parent and get_flows().last_of(parent).state == STATE.SUCCEEDED
+    local has_succeeded = parent and flows.last_of(parent).state == STATE.SUCCEEDED
     if not has_succeeded and not string.find(succeeded, id, 1, true) then return id end
     listed = listed + 1
   end
@@ -100,8 +114,7 @@ end
 local function join_ordered_key(task)
   apply_declaration(task) -- Options that were declared after the enqueue may add limits.
   if not option(task, OPTION.LIMITS) then return end
-  local order = get_limits().order()
-  local limiter, refusal = order.key_of(task)
+  local limiter, refusal = ordered_key_of(task)
   -- Join the limiter unless the task's limits are invalid. admit_again has already checked the
   -- limits, but apply_declaration may have just added more. An invalid limit is reported when the
   -- task is claimed.
@@ -132,17 +145,13 @@ local function requeue_task(task, changes)
     remove_from_backlog(task)
   end
   if has_flag(task, FLAG.HELD) then
-    get_hold().leave(task)
+    hold.leave(task)
     forget_put_backs(task)
-    if has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then
-      get_limits().release(task)
-    end
+    if has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then limits.release(task) end
   end
-  get_task_runs().revoke_end(task)
+  task_runs.revoke_end(task)
   change_options(task, changes)
-  task.state = STATE.READY
-  task.version = task.version + 1
-  task.since = now
+  enter_state(task, STATE.READY)
   task.worker = '-'
   local KEPT_FLAGS = FLAG.FAILURE_HANDLED
     .. FLAG.SPAWNED_IN_FLOW
@@ -181,11 +190,11 @@ local function requeue_task(task, changes)
   task.crashes = 0
   task.fence = '0'
   if had_ended then join_ordered_key(task) end
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
   restart_timers(task, 0)
   -- Register the queue again, in case it was removed as unused.
   redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
-  make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
+  make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and order.hold_back)
   add_event(task.id, 'requeued', task)
 end
 
@@ -195,7 +204,7 @@ local function continue_flow(flow, task)
   local state = redis.pcall('HGET', key, 'state')
   if state ~= 'failed' and state ~= 'running' and state ~= 'retrying' then return false end
   redis.call('HSET', key, 'requeued', task.queue)
-  if state == 'failed' then get_flows().retry(flow).begin_partial() end
+  if state == 'failed' then new_retry(flow).begin_partial() end
   return state == 'failed'
 end
 
@@ -205,3 +214,11 @@ local function flow_to_continue(task)
   if option(task, OPTION.CALLBACK) then return nil end
   return has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
 end
+
+return {
+  admit_again = admit_again,
+  load_for_requeue = load_for_requeue,
+  requeue_task = requeue_task,
+  continue_flow = continue_flow,
+  flow_to_continue = flow_to_continue,
+}

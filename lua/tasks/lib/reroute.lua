@@ -14,15 +14,20 @@ Two other kinds of task are offered in a similar way:
 - A held task is offered to each worker through ZSET held-offers:<worker>; see tasks/lib/hold.
 - A task in a process's run cache is offered to that process through ZSET reroute:<process>; see
   run_cache/lib/reservation.
+
+Two other modules name these keys. tasks/lib/plain_claim leaves its fast path if one exists, and
+tasks/lib/grant_claims passes them to `take` and `take_held`. Those return tasks that are ready but
+in no ready list, so the caller must claim each, or put it into a list or a limit's waiting set.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include run_cache/lib/reservation
---- @include tasks/lib/idle_peers
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include tasks/lib/record
+--- @import now from lib/clock
+--- @import add_event from lib/event
+--- @import run_cache/lib/reservation as reservation
+--- @import wake_process from tasks/lib/idle_peers
+--- @import task_bytes from tasks/lib/make_ready
+--- @import change_counter, get_queue_settings from tasks/lib/queue
+--- @import add_markers from tasks/lib/ready_lists
+--- @import add_flag, enter_state, has_flag, load_record, save_record from tasks/lib/record
+
 local reroute = {}
 local OFFERS_KEPT_MS = 60000
 
@@ -42,6 +47,8 @@ function reroute.offer(task, delay_ms, body)
   if not code_version then return end
   local key = KEYS[1] .. 'reroute:' .. code_version
   if not add_offer(key, task, delay_ms) then return end
+  -- Idle workers also block on the marker of their code version; see tasks/lib/ready_lists. Unlike
+  -- the marker of a task name, it must expire, since the version may never come back.
   local route = '#' .. code_version
   add_markers(task.queue, route, math.min(redis.call('ZCARD', key), MARKERS_MAX))
   local marker_key = KEYS[1] .. 'marker:' .. task.queue .. ':' .. route
@@ -66,10 +73,8 @@ function reroute.hand_over(task, process)
   local found = reservation.get(task.id)
   if not found or found.process == process then return nil end
   local due_ms = now + reservation.TTL_MS
-  task.state = STATE.SCHEDULED
-  task.version = task.version + 1
-  task.since = now
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  enter_state(task, STATE.SCHEDULED)
+  save_record(task)
   redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', due_ms), task.id)
   change_counter(task.queue, 'ready', -1)
   change_counter(task.queue, 'scheduled', 1)
@@ -84,11 +89,9 @@ local function may_take(task)
 end
 
 local function take_scheduled(task)
-  task.state = STATE.READY
-  task.version = task.version + 1
-  task.since = now
+  enter_state(task, STATE.READY)
   redis.call('ZREM', KEYS[1] .. 'due', task.id)
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  save_record(task)
   change_counter(task.queue, 'scheduled', -1)
   change_counter(task.queue, 'ready', 1)
   add_event(task.id, 'ready', task)
@@ -139,3 +142,5 @@ function reroute.take_held(key, amount, room_bytes)
   end
   return tasks, has_dropped or #tasks > 0, room_bytes
 end
+
+return reroute

@@ -1,9 +1,10 @@
 --[[
 tasks/lib/restart_timers: restarts an existing task's delay, queue timeout and total timeout.
 ]]
---- @include tasks/lib/make_ready
---- @include tasks/lib/record
---- @include tasks/lib/timers
+--- @import ready_list_of from tasks/lib/make_ready
+--- @import option from tasks/lib/record
+--- @import set_timers from tasks/lib/timers
+
 local function restart_timers(task, delay_ms)
   local id = task.id
   redis.call('ZREM', KEYS[1] .. 'due', id, DUE.QUEUE_TIMEOUT .. id, DUE.TOTAL_TIMEOUT .. id)
@@ -16,3 +17,5 @@ local function restart_timers(task, delay_ms)
     total_ms = tonumber(option(task, OPTION.TOTAL_TIMEOUT) or 0),
   })
 end
+
+return { restart_timers = restart_timers }

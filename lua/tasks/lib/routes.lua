@@ -8,7 +8,8 @@ tasks/lib/ready_lists. tasks/cleanup removes old members without a ready list.
 STRING routes-version grows with each change of the ZSET. A member's score is the version that added
 it, so a worker reads only the members that are new to it.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 -- Raises the version and returns it. It is about the time in microseconds, so that a failover that
 -- loses writes does not lead to a version being used twice.
 local function next_routes_version()
@@ -17,3 +18,5 @@ local function next_routes_version()
   redis.call('SET', KEYS[1] .. 'routes-version', version)
   return version
 end
+
+return { next_routes_version = next_routes_version }

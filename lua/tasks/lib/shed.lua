@@ -3,12 +3,13 @@ tasks/lib/shed: makes room in a full queue by *shedding* less urgent tasks, whic
 
 See tasks/enqueue_shedding.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/ready_index
---- @include limits/lib/limit_state
---- @include tasks/lib/make_ready
---- @include tasks/lib/queue
---- @include tasks/lib/record
+--- @import limits/lib/limit_state as limits
+--- @import drop_task, remove_from_backlog from tasks/lib/finalize_task
+--- @import ready_list_of, task_bytes from tasks/lib/make_ready
+--- @import change_counter, get_queue_settings from tasks/lib/queue
+--- @import remove_from_ready_index, update_ready_index from tasks/lib/ready_index
+--- @import load_record, parse_record from tasks/lib/record
+
 -- How many more tasks this call may shed (drop from a full queue). Searching for tasks to shed also
 -- subtracts small amounts, so this number limits the call's total work.
 local sheds_left = 20
@@ -57,7 +58,7 @@ local function read_sample(queue)
       if level then table.insert(level.lists, list) end
     end
   end
-  local limiters = get_limits().any_set()
+  local limiters = limits.any_set()
       and redis.pcall('SRANDMEMBER', KEYS[1] .. 'limits-with-waiting', WAITING_MAX)
     or {}
   for _, limiter in ipairs(limiters) do
@@ -152,3 +153,5 @@ local function shed_for_room(group, id, args, left, size)
   shed(task, 'the queue was full of work at least as urgent')
   return ENQUEUED.SHED
 end
+
+return { shed_less_urgent = shed_less_urgent, shed_for_room = shed_for_room }

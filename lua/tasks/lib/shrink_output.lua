@@ -15,3 +15,5 @@ local function shrink_output(id)
     redis.call('RENAME', copy_key, key)
   end
 end
+
+return { shrink_output = shrink_output }

@@ -15,7 +15,8 @@ history/lib/maintain signals that by setting STRING short-of-memory.
 
 An entry may be outdated, so engine/make_room checks the record again.
 ]]
---- @include lib/clock
+--- @import now from lib/clock
+
 local SPARE_PERIODS_S = { 600, 3600, 21600, 86400, 259200, 864000, 3456000, 34560000 }
 
 -- Returns the key of the stream that lists deletable data for `period_s` seconds. `kind` is
@@ -35,3 +36,5 @@ local function list_spare(kind, task_ids, kept_ms)
   redis.pcall('XADD', key, 'MINID', '~', oldest_ms, '*', 'id', task_ids)
   redis.pcall('EXPIRE', key, string.format('%d', period_s))
 end
+
+return { SPARE_PERIODS_S = SPARE_PERIODS_S, spare_key = spare_key, list_spare = list_spare }

@@ -16,7 +16,8 @@ OPTION.UNIQUE_FOR. It lives as long as the task.
 
 tasks/lib/release_unique_key updates earlier-call and last-call when a task ends.
 ]]
---- @include tasks/lib/record
+--- @import add_flag, format_record, has_ended, load_record from tasks/lib/record
+
 -- Sets FLAG.SUPERSEDED on a task, and returns its record, or nil if it has none.
 local function mark_superseded(id)
   local task = id and load_record(id)
@@ -55,3 +56,8 @@ local function supersede_earlier_calls(digest, mode, previous_id)
     redis.call('SET', KEYS[1] .. 'earlier-call:' .. digest, previous_id)
   end
 end
+
+return {
+  supersede_last_call = supersede_last_call,
+  supersede_earlier_calls = supersede_earlier_calls,
+}

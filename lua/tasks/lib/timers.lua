@@ -1,8 +1,9 @@
 --[[
 tasks/lib/timers: starts the delay and the timeouts of tasks that enter a queue.
 ]]
---- @include lib/clock
---- @include tasks/lib/ready_lists
+--- @import now from lib/clock
+--- @import wake_workers from tasks/lib/ready_lists
+
 -- Starts the timers of the tasks in `tasks.ids`, which share `tasks.queue` and the ready list
 -- `tasks.list`. The durations are the fields delay_ms, expires_ms (queue timeout) and total_ms
 -- (total timeout). A duration of 0 means no timer.
@@ -29,3 +30,5 @@ local function set_timers(tasks)
     wake_workers(tasks.queue, tasks.list, 1, true)
   end
 end
+
+return { set_timers = set_timers }

@@ -17,8 +17,9 @@ record:
 STRING failed-receiver:<digest> has the id of a dead letter with unread signals. When the next
 signal is sent to the same unique key, the receiving task also gets the dead letter's signals.
 ]]
---- @include lib/clock
---- @include tasks/lib/record
+--- @import now_us from lib/clock
+--- @import add_flag, has_any_flag, has_flag, load_record from tasks/lib/record
+
 local unread_signals = {}
 
 local function unread_key(task)
@@ -161,3 +162,5 @@ function unread_signals.pass_on(dead_letter, task, digest)
   if unread_signals.count(task) > 0 then return end
   redis.call('RENAME', unread_key(dead_letter), unread_key(task))
 end
+
+return unread_signals

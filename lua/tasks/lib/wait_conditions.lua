@@ -1,7 +1,7 @@
 --[[
 tasks/lib/wait_conditions: tracks the conditions of a task that waits for several things at once.
 
-This file is one part of the wait state machine. tasks/lib/suspend includes it, and owns the task's
+This file is one part of the wait state machine. tasks/lib/suspend imports it, and owns the task's
 state, timer, edges and journal. The functions here only maintain the stored conditions, their
 answers, and the indexes signal-waiters:<name> and approvals. They never write the task's record.
 
@@ -31,11 +31,12 @@ The life cycle:
 
 Always change a wait's conditions through replace_conditions, which keeps the indexes in sync.
 
-coordq/work/tasks/journal/api.py also parses the stored answers.
+coordq/work/journal/api.py also parses the stored answers.
 ]]
---- @include lib/clock
---- @include tasks/lib/checkpoints
---- @include tasks/lib/signal_queue
+--- @import now, now_us from lib/clock
+--- @import save_checkpoint from tasks/lib/checkpoints
+--- @import next_signal, signal_positions from tasks/lib/signal_queue
+
 local function is_valid_condition(condition)
   if type(condition) ~= 'table' then return false end
   for _, field in ipairs({ 'kind', 'id', 'key', 'name' }) do
@@ -157,13 +158,13 @@ end
 
 -- Returns the value and sequence number of the next stored signal for a task, without consuming it.
 -- Skips the signals that the task has received, and those that hold_answer has saved for it.
-local function peek_signal(wait, name, positions)
+local function peek_signal(task, wait, name, positions)
   local position = positions[name]
   for _, condition in ipairs(wait.conditions or {}) do
     local number = condition.name == name and condition.number
     if number and tonumber(number) > (tonumber(position) or 0) then position = number end
   end
-  return next_signal(name, position)
+  return next_signal(task, name, position)
 end
 
 -- Returns the condition that times out first, or nil.
@@ -196,7 +197,7 @@ local function first_met(task, wait)
   for _, condition in ipairs(wait.conditions) do
     local value, number = nil, condition.number
     if condition.kind == 'signal' and not condition.answered_us then
-      value, number = peek_signal(wait, condition.name, positions)
+      value, number = peek_signal(task, wait, condition.name, positions)
     end
     local met_us = tonumber(number or condition.answered_us)
     if met_us and met_us < first_us then
@@ -209,3 +210,16 @@ local function first_met(task, wait)
   end
   return first, outcome, first_number, first_us
 end
+
+return {
+  are_valid_conditions = are_valid_conditions,
+  open_conditions = open_conditions,
+  without_call = without_call,
+  replace_conditions = replace_conditions,
+  begin_conditions = begin_conditions,
+  hold_answer = hold_answer,
+  peek_signal = peek_signal,
+  next_to_time_out = next_to_time_out,
+  timeout_outcome = timeout_outcome,
+  first_met = first_met,
+}

@@ -1,7 +1,8 @@
 --[[
 tasks/lib/with_options: changes several of a task's encoded options at once; see tasks/lib/record.
 ]]
---- @include tasks/lib/replace_spec
+--- @import with_option from tasks/lib/replace_spec
+
 -- Applies each "<letter>=<value>" field in `changes` to `options`. An empty value removes the
 -- option.
 local function with_options(options, changes)
@@ -10,3 +11,5 @@ local function with_options(options, changes)
   end
   return options
 end
+
+return { with_options = with_options }

@@ -8,7 +8,6 @@ time. So Redis can count and list a worker's claims without another index.
 Any other score in ZSET lease is the time at which that claim's own lease ends. Outside agents have
 such claims, and so do the workers of releases up to 0.5.0.
 ]]
---- @include lib/clock
 local function worker_score(worker)
   -- The name as a number, modulo a prime just below 2 ^ 44, so that every product is exact.
   local bytes, hash = { string.byte(worker, 1, -1) }, 0
@@ -22,3 +21,5 @@ local function count_claims(worker)
   local score = worker_score(worker)
   return redis.call('ZCOUNT', KEYS[1] .. 'lease', score, score)
 end
+
+return { worker_score = worker_score, count_claims = count_claims }

@@ -9,7 +9,8 @@ LIST topology:past holds the last 32 versions, newest first. Each element has th
 
 coordq/fleet/supervisor/stored_settings.py duplicates the topology's fields.
 ]]
---- @include lib/leader_event
+--- @import add_leader_event from lib/leader_event
+
 local HISTORY_MAX = 32
 
 local function write_topology(epoch, version, at, text, who, why, summary)
@@ -30,3 +31,5 @@ local function write_topology(epoch, version, at, text, who, why, summary)
   if why ~= '' then detail = detail .. ': ' .. why end
   add_leader_event(epoch, 'topology-changed', 'topology', detail)
 end
+
+return { write_topology = write_topology }

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import coordq
 from coordq.base.clock import redis_now_ms
@@ -21,7 +21,6 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from coordq.work.tasks.history.calls import trim_history
 from coordq.work.worker.settings import CONCURRENCY_MAX
 
-T = TypeVar("T")
 HOUR_S: Final = 3600
 VALUE_BYTES: Final = 1_000_000
 
@@ -88,7 +87,7 @@ class ScenarioRun:
     def items(self, task: str = "echo") -> list[Any]:
         return [(task, {"value": self.value()}) for _ in self.batch]
 
-    async def call(self, call: Call[T]) -> T:
+    async def call[T](self, call: Call[T]) -> T:
         return await self.client.engine.run(call)
 
     async def work(self, *agents: coordq.Agent, queue: str = "") -> None:
@@ -125,7 +124,7 @@ def with_values(function: Scenario) -> Scenario:
     return scenario(function)
 
 
-async def run_concurrently(operations: Iterable[Awaitable[T]]) -> list[T]:
+async def run_concurrently[T](operations: Iterable[Awaitable[T]]) -> list[T]:
     """Runs operations at once, so that the client sends them in its largest batches."""
     return [
         result for some in chunks(list(operations), 2000) for result in await asyncio.gather(*some)

@@ -27,14 +27,15 @@ from coordq.errors import FlowFailed, QueueFull
 from coordq.interfaces.checks.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
-from coordq.work.handlers.replay.writer import BUFFER_CHUNKS
-from coordq.work.handlers.spawn import SPAWNS_PER_CALL
+from coordq.work.journal import run_cache_calls as run_cache
 from coordq.work.limits import step_calls
 from coordq.work.process.redis_monitor import move_timers
+from coordq.work.replay.spawn_calls import SPAWNS_PER_CALL
+from coordq.work.replay.writer import BUFFER_CHUNKS
 from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
-from coordq.work.tasks.calls import heartbeat, held, run_cache
+from coordq.work.tasks.calls import heartbeat, held
 from coordq.work.tasks.calls.budgets import set_cap
 from coordq.work.tasks.calls.code_versions import (
     add_deploy,
@@ -42,6 +43,7 @@ from coordq.work.tasks.calls.code_versions import (
     register_code_version,
 )
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.maintenance import trim_results
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
 from coordq.work.tasks.catalog import calls as catalog
 from coordq.work.tasks.catalog import late_declarations
@@ -254,6 +256,7 @@ async def full_redis(run: ScenarioRun) -> None:
     engine = run.client.engine
     for one in await run.claim(f"{run.name}/0.0:a"):
         await run.call(finish(0, [TaskOutcome("succeeded", one.id, one.fence, b"1")]))
+    await engine.run(trim_results(0))
     await engine.execute(0, "CONFIG", "SET", "maxmemory", "1")
     try:
         while (await engine.run(make_room(0))).has_deleted:

@@ -212,7 +212,7 @@ def main() -> int:
     for engine in (ENGINES[name] for name in options.only):
         try:
             with engine.store() as store:
-                homes[engine] = install("python3" if engine.packages else "", engine.packages)
+                homes[engine] = install("pip" if engine.packages else "", engine.packages)
         except (OSError, subprocess.CalledProcessError) as error:
             reason = f"it cannot be installed: {error}"
             print(f"{engine.title} is left out, because {reason}", file=sys.stderr)

@@ -5,9 +5,9 @@ workers with default settings, and the second for tuned workers with one process
 printed above each. A worker's CPU time and memory include all its processes, and need Linux.
 With --chart, the figures for default settings are also drawn, which needs scripts/install/dev.
 
-The first run installs the queues into .cache/peers. ardiq needs `python3.12` on PATH, and BullMQ
-needs `npm`; a queue that cannot be installed is left out. It takes about five minutes, and needs a
-quiet machine.
+The first run installs the queues into .cache/peers. BullMQ needs `npm`, and the others run on this
+Python. A queue that cannot be installed is left out. It takes about five minutes, and needs a quiet
+machine.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import argparse
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -46,12 +45,10 @@ def install(runtime: str, requirements: str) -> Path:
     packages = requirements.split()
     folder = CACHE / re.sub(r"[^\w.]+", "-", packages[0])
     if not (folder / "installed").exists():
-        if not shutil.which(runtime):
-            raise FileNotFoundError(f"{runtime} is not on PATH")
         commands = [["npm", "install", "--silent", "--prefix", str(folder), *packages]]
         if runtime != "npm":
             pip = [str(folder / "bin/pip"), "install", "--quiet", *packages]
-            commands = [[runtime, "-m", "venv", str(folder)], pip]
+            commands = [[sys.executable, "-m", "venv", str(folder)], pip]
         for command in commands:
             subprocess.run(command, check=True, stdout=sys.stderr)
         (folder / "installed").touch()

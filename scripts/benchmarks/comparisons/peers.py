@@ -149,7 +149,7 @@ class Peer(NamedTuple):
     """A task queue, and how it is installed and run."""
 
     runtime: str
-    """The program that its environment is made with; empty for this checkout's environment."""
+    """The installer of its environment, pip or npm; empty for this checkout's environment."""
     packages: str
     application: str
     defaults: WorkerSetup
@@ -168,7 +168,7 @@ PEERS: Final = {
         ),
     ),
     "ardiq": Peer(
-        "python3.12",
+        "pip",
         "ardiq==1.2.0 uvloop==0.23.0",
         PYTHON_START + ARDIQ,
         WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, 16 at once", 10_000),
@@ -182,7 +182,7 @@ PEERS: Final = {
         WorkerSetup("node app.cjs worker", "async functions, concurrency: 100", 15_000),
     ),
     "Dramatiq": Peer(
-        "python3",
+        "pip",
         "dramatiq[redis]==2.2.1 hiredis==3.5.0",
         PYTHON_START + DRAMATIQ + SYNC_END,
         WorkerSetup("dramatiq app", "def tasks, a process with 8 threads for each core", 3_000),
@@ -193,7 +193,7 @@ PEERS: Final = {
         ),
     ),
     "Celery": Peer(
-        "python3",
+        "pip",
         "celery[redis]==5.7.0 hiredis==3.5.0",
         PYTHON_START + CELERY + SYNC_END,
         WorkerSetup("celery -A app worker", "def tasks, a process for each core", 1_500),
@@ -205,7 +205,7 @@ PEERS: Final = {
         ),
     ),
     "RQ": Peer(
-        "python3",
+        "pip",
         "rq==2.12.0 hiredis==3.5.0",
         PYTHON_START + RQ + SYNC_END,
         WorkerSetup("rq worker --url {url}", "def tasks, forks for each task and logs it", 100),

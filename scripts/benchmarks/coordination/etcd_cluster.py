@@ -132,7 +132,7 @@ class EtcdCluster:
                 headers = {"Authorization": token} if token else {}
                 connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
                 return dict(json.loads(connection.getresponse().read()))
-        except (OSError, ValueError, http.client.HTTPException):
+        except OSError, ValueError, http.client.HTTPException:
             return {}
 
     def status(self, index: int) -> dict[str, Any]:

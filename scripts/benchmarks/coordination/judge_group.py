@@ -100,7 +100,7 @@ class JudgeGroup:
     def acl(self, name: str) -> list[str]:
         """Returns the command that makes the Redis user of a judge."""
         where = {"namespace": self.client.namespace, "group": "default"}
-        return judge_acl(name, **where, password=_PASSWORD, server_version="7", database=0)
+        return judge_acl(name, **where, password=_PASSWORD, database=0)
 
     def start_worker(self) -> None:
         """Starts an ordinary worker, which has the judges' tasks too."""

@@ -30,7 +30,7 @@ def main(words: Sequence[str] | None = None) -> int:
         metavar="ROUTES",
         help="LABELLED is data_full.json of CLINC150; use so many of its intents as routes",
     )
-    parser.add_argument("--embedder", help="lexical (the default) or semantic")
+    parser.add_argument("--embedder", help="semantic (the default) or lexical")
     parser.add_argument("--threshold", type=float, help="the minimum similarity")
     parser.add_argument("--min-accuracy", type=float, default=0, help="fail below this share")
     parser.add_argument(

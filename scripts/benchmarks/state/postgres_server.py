@@ -96,7 +96,7 @@ class PostgresServer:
         self._options |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
         try:
             self._run("postgres", "--version")
-        except (PermissionError, RuntimeError):
+        except PermissionError, RuntimeError:
             copy = self._folder / "installation"
             unused = shutil.ignore_patterns("include", "man", "doc", "terminfo", "*.a")
             shutil.copytree(self._programs.parent, copy, symlinks=True, ignore=unused)

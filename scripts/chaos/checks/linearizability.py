@@ -10,14 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-C = TypeVar("C")
-S = TypeVar("S", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
-class TimedCall(Generic[C]):
+class TimedCall[C]:
     """A call with its result, and its times on one clock. Equal times count as overlapping."""
 
     call: C
@@ -26,7 +22,7 @@ class TimedCall(Generic[C]):
     """Infinite for an unknown outcome: the call takes effect at any later time, or never."""
 
 
-def find_violation(
+def find_violation[C, S: Hashable](
     history: Iterable[TimedCall[C]], initial: S, apply: Callable[[S, C], S | None]
 ) -> TimedCall[C] | None:
     """Returns None for a linearizable history, else the first call whose end no order reaches.
@@ -60,7 +56,7 @@ def find_violation(
     return furthest
 
 
-def _may_be_next(
+def _may_be_next[C](
     calls: list[TimedCall[C]], indexes: range, ordered: int, first_end: float
 ) -> Iterator[int]:
     """Yields the calls that are not ordered yet, and began before any such call ended."""

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from chaos.checks.violation import Violation
 from chaos.history.lost_writes import LostWrite
 
-T = TypeVar("T")
 Findings = Iterable[tuple[str, str]]
 """Rules, each with its evidence."""
 
@@ -24,7 +23,7 @@ class LostRecords:
     def __init__(self) -> None:
         self._causes: list[LostWrite] = []
 
-    def remove(self, records: Iterable[T], cause_of: Callable[[T], LostWrite | None]) -> list[T]:
+    def remove[T](self, records: Iterable[T], cause_of: Callable[[T], LostWrite | None]) -> list[T]:
         """Returns the records for which no lost write is found."""
         causes = [(record, cause_of(record)) for record in records]
         self._causes += [cause for _, cause in causes if cause]

@@ -6,10 +6,12 @@ Anything else needs a fault that hit its own process or worker while it held the
 - a kill, or a task that has killed the worker
 - a drain or a deploy
 - freezes and cuts that add up to half of the lease, or of the visibility timeout
+- half as much of them, or of lost replies, during a failover or a short pause. Redis cannot
+  notice an outage of less than half a lease, so that time may be gone already
 
-A pause, restart or failover of Redis is no cause. The exception is a task that was promised to run
-alone, which stops after any silence of that length. It also has to: if its worker is cut off, it
-must not run to its end after its lease has expired.
+A pause, restart or failover of Redis is no cause. The exception is a task or an ordered listener
+that was promised to run alone, which stops after any silence of that length. Such a task also has
+to: if its worker is cut off, it must not run to its end after its lease has expired.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from chaos.checks.violation import Violation
 from chaos.fault_schedule import MAY_FAIL_OVER
 from chaos.history.history import FaultSpan, History, TaskRun
 from chaos.workload.containers import KILLED
-from chaos.workload.listeners import PRODUCER_MAILBOX
+from chaos.workload.listeners import ORDERED, PRODUCER_MAILBOX
 from chaos.workload.tasks import runs_alone
 from coordq.work.tasks.events.model import Event
 
@@ -60,14 +62,14 @@ class _Faults:
         for run in history.runs.values():
             if run.outcome == KILLED:
                 ms = run.ended_ms + history.offset_ms
-                worker = history.workers.get(run.pid, run.pid)
-                self._spans.append(FaultSpan("kill-worker", worker, ms, ms))
+                workers = history.workers.get(run.pid, {run.pid})
+                self._spans += [FaultSpan("kill-worker", pid, ms, ms) for pid in workers]
 
     def find(
         self, kinds: Collection[str], pid: int, since_ms: int, until_ms: int
     ) -> list[FaultSpan]:
         """Returns the faults of these kinds in this time: of the process, its worker or Redis."""
-        targets = (pid, self._workers.get(pid), None)
+        targets = (pid, *self._workers.get(pid, ()), None)
         return [
             span
             for span in self._spans
@@ -79,11 +81,21 @@ class _Faults:
         self, pid: int, since_ms: int, until_ms: int, *, timeout_ms: int, is_alone: bool = False
     ) -> bool:
         """Whether the process had a cause to lose what it held, under a timeout of this length."""
-        spans = self.find(FREEZES | CUTS, pid, since_ms, until_ms)
+        if self.find(KILLS | DRAINS, pid, since_ms, until_ms):
+            return True
+        away = self.find(FREEZES | CUTS, pid, since_ms, until_ms)
         if is_alone:  # the silence lasts beyond the fault, until a heartbeat is answered
-            spans += self.find(SILENCES, pid, since_ms - timeout_ms, until_ms)
-        away_ms = sum(span.ended_ms - span.began_ms for span in spans)
-        return away_ms >= timeout_ms / 2 or bool(self.find(KILLS | DRAINS, pid, since_ms, until_ms))
+            away += self.find(SILENCES, pid, since_ms - timeout_ms, until_ms)
+        beside_failures = [
+            span
+            for span in self.find(FREEZES | CUTS | {"lost-reply"}, pid, since_ms, until_ms)
+            if self.find(MAY_FAIL_OVER - {"long-pause"}, pid, span.began_ms, span.ended_ms)
+        ]
+        return _total_ms(away) >= timeout_ms / 2 or _total_ms(beside_failures) >= timeout_ms / 4
+
+
+def _total_ms(spans: list[FaultSpan]) -> int:
+    return sum(span.ended_ms - span.began_ms for span in spans)
 
 
 def _interrupted_runs(history: History) -> Iterator[tuple[TaskRun, Event, Event]]:
@@ -139,7 +151,9 @@ def _repeated_listeners(history: History, faults: _Faults) -> Iterator[Violation
             # A message may wait in its process before the run begins, even until after the next.
             since_ms = min(run.began_ms, again.began_ms) - timeout_ms + history.offset_ms
             until_ms = again.began_ms + history.offset_ms
-            is_explained = faults.explain(run.pid, since_ms, until_ms, timeout_ms=timeout_ms)
+            is_explained = faults.explain(
+                run.pid, since_ms, until_ms, timeout_ms=timeout_ms, is_alone=group == ORDERED
+            )
             if run.outcome in OWN_OUTCOMES or is_explained:
                 continue
             evidence = (

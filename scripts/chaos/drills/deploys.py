@@ -46,7 +46,7 @@ REFUNDS_PER_ACCOUNT: Final = 3
 PATIENCE_S: Final = 180
 WORKER_OPTIONS: Final = ("--concurrency", "32", "--lease", "5s", "--heartbeat-interval", "0.5s")
 NO_CHECK: Final = PlantedBug(
-    "coordq/work/handlers/replay/order/handler_order.py",
+    "coordq/work/replay/order/handler_order.py",
     "super().__init__(self._read_expected(), ",
     "super().__init__([], ",
     frozenset(),

@@ -38,7 +38,6 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from shutil import copytree
-from typing import TypeVar
 
 import coordq
 from benchmarks.coordination.etcd_cluster import find_etcd
@@ -55,7 +54,6 @@ from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.queues.calls import Queue
 
-T = TypeVar("T")
 WITHIN_S = 60.0
 POLL_S = 0.1
 WORKERS_A = 2
@@ -206,7 +204,7 @@ class SplitFleet:
         for producer in self.producers:
             producer.kill()
 
-    def until(self, condition: Callable[[], T | None], what: str) -> T:
+    def until[T](self, condition: Callable[[], T | None], what: str) -> T:
         """Reads events until the condition is true. Raises TimeoutError."""
 
         def check() -> T | None:

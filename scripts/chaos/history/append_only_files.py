@@ -206,4 +206,4 @@ def _events_of(command: Command) -> list[Event]:
     if key is None:
         return []
     *_, entry_id, field, value = command
-    return list(read_entry(int(key[1]), (entry_id, (field, value))))
+    return list(read_entry(int(key[1]), [entry_id, [field, value]]))

@@ -21,7 +21,7 @@ from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
 from coordq.work.limits.model import LIMITS_SHARD
-from coordq.work.tasks.blobs.model import inline_part
+from coordq.work.values.blob_reference import inline_part
 
 PAGE: Final = 1000
 DEAD_LETTERS_PAGE: Final = 500

@@ -155,8 +155,8 @@ class History:
     final_state: FinalState = field(default_factory=FinalState)
     faults: Sequence[FaultSpan] | None = None
     """None if they are not known."""
-    workers: dict[int, int] = field(default_factory=dict)
-    """For the pid of each child, the pid of its worker."""
+    workers: dict[int, set[int]] = field(default_factory=dict)
+    """For the pid of each child, the pid of its worker. A long run can use a pid several times."""
     lease_s: float = 2.0
     visibility_s: float = 2.0
     failovers: int = 0
@@ -229,13 +229,13 @@ def _read_producers(history: History, records: Iterable[list[str]]) -> None:
                 history.bus.read(line)
 
 
-def _read_runs(history: History, records: Iterable[list[str]]) -> None:  # noqa: C901 - a case for each line
+def _read_runs(history: History, records: Iterable[list[str]]) -> None:
     pid = 0
     for line in records:
         match line:
             case ["process-began", child, worker]:  # the first line of each journal
                 pid = int(child)
-                history.workers[pid] = int(worker)
+                history.workers.setdefault(pid, set()).add(int(worker))
             case ["run-began", task_id, fence, _, ms]:
                 run = _run_of(history, task_id, int(fence))
                 run.began_ms = int(ms)

@@ -66,7 +66,7 @@ class Server:
             info = execute(self.port, "INFO")
             is_node = "cluster_enabled:1" in info
             is_in_cluster = not is_node or "state:ok" in execute(self.port, "CLUSTER", "INFO")
-        except (OSError, CoordqError):
+        except OSError, CoordqError:
             return False
         return is_in_cluster and "loading:0" in info and "master_link_status:down" not in info
 
@@ -75,7 +75,7 @@ class Server:
         """Whether it answers, and takes itself for a primary."""
         try:
             return "role:master" in execute(self.port, "INFO", "replication")
-        except (OSError, CoordqError):
+        except OSError, CoordqError:
             return False
 
     @property

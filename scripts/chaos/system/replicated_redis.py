@@ -81,7 +81,7 @@ class ReplicatedSetup(ABC):
         """Whether each group has one primary, which both replicas follow."""
         try:
             return all(map(_is_complete, self.groups)) and self._all_agree()
-        except (OSError, CoordqError):
+        except OSError, CoordqError:
             return False
 
     def archive_writes(self) -> None:

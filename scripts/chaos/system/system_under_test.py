@@ -395,10 +395,10 @@ class SystemUnderTest:
         """The pids of all workers and their children."""
         return frozenset(pid for process in self.of_kind("worker") for pid in process.tree())
 
-    def start_stale_leader(self) -> subprocess.Popen[bytes]:
-        """Starts a process that writes as a former leader; `stale-leader.log` has the result."""
-        command = self._module("chaos.stale_leader", self._with_login(self.redis.url), NAMESPACE)()
-        log = self.folder / "stale-leader.log"
+    def start_program(self, name: str) -> subprocess.Popen[bytes]:
+        """Starts a short program of `scripts/chaos`, with the same code as the fleet."""
+        command = self._module(f"chaos.{name}", self._with_login(self.redis.url), NAMESPACE)()
+        log = self.folder / f"{name}.log"
         process = process_tree.spawn(command, output=log, env=self._env)
         self._stack.callback(process_tree.end, process)
         return process

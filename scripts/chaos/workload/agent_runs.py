@@ -96,7 +96,7 @@ class _Run:
             await self.step(step_id, failure_rate=1, max_attempts=2)
         except BudgetExceeded:
             raise
-        except (ModelError, CoordqError):  # a full Redis refuses its words
+        except ModelError, CoordqError:  # a full Redis refuses its words
             return
 
     async def ask(self, number: int, proposal: Any) -> None:

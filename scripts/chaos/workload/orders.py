@@ -75,10 +75,12 @@ async def _answer(ctx: Context, order_id: str) -> None:
     tasks = ctx.client.tasks
     with suppress(TaskNotFound):
         if (await tasks.get(order_id)).state not in _ENDED:
-            with suppress(Conflict):
-                await tasks.approve(order_id, value=[order_id, "approval", ctx.fence])
+            for request in await tasks.approvals(order_id):
+                with suppress(Conflict):
+                    value = [order_id, "approval", ctx.fence]
+                    await tasks.approve(order_id, request=request.id, value=value)
             for name in ("checked", "paid"):
-                await tasks.signal(f"{name}.{order_id}", [order_id, name, ctx.fence])
+                await tasks.signal(f"{name}.{order_id}", [order_id, name, ctx.fence], ttl=0)
             raise Snooze(POLL_S)
 
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.errors import CoordqError, InvalidInput, is_error
 
-T = TypeVar("T")
 RETRY_S: Final = 0.2
 
 
-def retry_until_accepted(attempt: Callable[[], T]) -> T:
+def retry_until_accepted[T](attempt: Callable[[], T]) -> T:
     """Repeats a call until Redis has taken it.
 
     Raises InvalidInput, and NotFound (session-not-found): a session that a failover has lost does

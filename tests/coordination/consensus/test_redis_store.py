@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from coordq.coordination.consensus.redis_store import PAGE_KEYS
 from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.schema import read_info
-from coordq.errors import NoMajority, OutcomeUnknown, RedisFull, UnsafeServer
+from coordq.errors import NoMajority, OutcomeUnknown, RedisFull, UnsafeServer, WrongConsensusStore
 from tests.coordination.consensus.fleet.binding import URL, confirmation
 from tests.coordination.consensus.stores import LONG_S, SHORT_S, new_write, opened, put
 from tests.proxy import LossyProxy
@@ -149,6 +149,30 @@ def test_a_fleet_that_uses_etcd_refuses_it(persistent_url: str, namespace: str) 
             pass
 
 
+def test_a_program_that_uses_etcd_ends_decisions_in_redis(
+    persistent_url: str, etcd_url: str, namespace: str
+) -> None:
+    """No supervisor is needed for that. Looking at etcd changes nothing."""
+    with (
+        coordq.connect(persistent_url, namespace=namespace) as forgetful,
+        coordq.connect(persistent_url, namespace=namespace, consensus=etcd_url) as client,
+    ):
+        assert client.consensus.leader("billing") is None
+        forgetful.consensus.set("model", 1)
+
+        with client.consensus.lead("billing"):
+            wait_until(lambda: is_rejected(forgetful), what="the record")
+
+        assert forgetful.fleet.use_lease_mode()
+        assert not is_rejected(forgetful)
+
+
+def is_rejected(client: coordq.Client) -> bool:
+    with suppress(WrongConsensusStore), client.consensus.lead("billing"):
+        return False
+    return True
+
+
 @pytest.mark.quick
 def test_it_serves_applications_only(
     persistent_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
@@ -247,7 +271,7 @@ def test_a_write_checks_the_server_and_the_fleet_itself(
     client: coordq.Client,
 ) -> None:
     """Either may have changed since the read that came before the write."""
-    write = Call("consensus/compare_and_set", 0, (1, "k", 0, b"data"), list)
+    write = Call("consensus/compare_and_set", 0, (1, "k", 0, b"data"), list, raw=True)
     assert client.engine.run(write) == [b"it runs without `appendonly yes`", b""]
 
     client.engine.run(confirmation(client, 1))

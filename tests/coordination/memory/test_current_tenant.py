@@ -12,6 +12,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.coordination.plans.services import PlanSnapshotter
+from coordq.errors import WaitTimeout
 from coordq.testing import FakeContext, InProcessWorker
 from tests.coordination.memory.test_tiers import Tiers, each_store
 from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
@@ -28,7 +29,7 @@ def scopes_by_content(client: Client) -> dict[str, str]:
     return {entry.content: entry.scope for entry in client.memory.list("*").entries}
 
 
-def test_each_way_into_the_memory_has_the_tenant_of_the_task(client: Client) -> None:  # noqa: C901 - one function for each way
+def test_each_way_into_the_memory_has_the_tenant_of_the_task(client: Client) -> None:
     """Hooks and dependencies have no `ctx.memory`, and a view may be older than the task."""
     old_view = client.memory.using(me="ada")
 
@@ -258,6 +259,91 @@ def test_a_helper_has_the_tenant_of_its_caller_or_is_refused(
     assert [run("in_fork", tenant) for tenant in ("acme", "globex")] == ["unknown-tenant"] * 2
     run("start_writer", "acme")
     assert run("use_writer", "globex") == "unknown-tenant"
+
+
+PROGRAMS = """
+import asyncio, os, shlex, subprocess, sys
+import coordq
+
+agent = coordq.Agent("programs")
+
+def add(text):
+    return [sys.executable, "-m", "coordq", "memory", "add", text]
+
+@agent.task
+def own(text: str, options: dict):
+    subprocess.run(add(text), text=True, check=True, **options)
+
+agent.task(name="isolated", isolation="process")(own.__wrapped__)
+
+@agent.task
+async def from_asyncio(text: str):
+    await (await asyncio.create_subprocess_exec(*add(text))).wait()
+
+@agent.task
+def shared(text: str, env: dict):
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+    return subprocess.Popen(add(text), env=os.environ | env, text=True, **pipes).communicate()[1]
+
+@agent.task
+def search(text: str):
+    command = [sys.executable, "-m", "coordq", "memory", "search", text, "--json"]
+    return subprocess.check_output(command, text=True)
+
+@agent.task
+def system(text: str):
+    return os.system(shlex.join(add(text)))
+"""
+
+
+def test_a_program_has_the_tenant_of_its_task_or_is_refused(
+    client: Client, new_worker: NewWorker, tmp_path: Path
+) -> None:
+    (tmp_path / "programs.py").write_text(PROGRAMS)
+    new_worker(targets=[str(tmp_path / "programs.py")], queues=(("default", None),))
+
+    def run(name: str, tenant: str | None, text: str, **args: Any) -> Any:
+        handle = client.tasks.enqueue(name, {"text": text, **args}, tenant=tenant, max_attempts=1)
+        return handle.result(60)
+
+    run("own", "acme", "input", options={"input": "prompt", "start_new_session": True})
+    run("isolated", "globex", "isolated", options={})
+    run("from_asyncio", "acme", "asyncio")
+    run("own", None, "no tenant", options={})
+    run("shared", "acme", "chosen", env={"COORDQ_TENANT": "acme"})
+    assert "several tasks" in run("shared", "acme", "helper", env={})
+    assert run("system", "acme", "system") != 0
+    assert "tenant:acme" in run("search", "acme", "asyncio")
+    assert "tenant:acme" not in run("search", "globex", "asyncio")
+
+    assert scopes_by_content(client) == {
+        **dict.fromkeys(("input", "asyncio", "chosen"), "tenant:acme"),
+        "isolated": "tenant:globex",
+        "no tenant": "global",
+    }
+
+
+def test_a_shared_program_can_wait_for_a_task_whose_tenant_it_names(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COORDQ_TENANT", "?")
+
+    with raises_code("unknown-tenant"):
+        client.tasks.run("report", {}, wait_timeout=0.01)
+    with pytest.raises(WaitTimeout):
+        client.tasks.run("report", {}, tenant="acme", wait_timeout=0.01)
+    with pytest.raises(WaitTimeout):
+        client.tasks.enqueue("report", {}, tenant="acme").result(0.01)
+
+
+@pytest.mark.parametrize("tenant", ["*", "acme/team:sales"])
+def test_the_tenant_in_the_environment_must_be_a_name(
+    client: Client, monkeypatch: pytest.MonkeyPatch, tenant: str
+) -> None:
+    monkeypatch.setenv("COORDQ_TENANT", tenant)
+
+    with raises_code("invalid-name"):
+        client.memory.add("a note")
 
 
 def test_a_fake_context_gives_its_tenant_to_the_client(client: Client) -> None:

@@ -43,8 +43,8 @@ def memory(client: Client) -> MemoryAPI:
 def test_a_known_entry_is_counted_and_loses_nothing(memory: MemoryAPI) -> None:
     """It keeps its first text, all tags, the highest importance and the longest life."""
     first = memory.add("Café is open", importance=0.2, tags=["a b"], ttl=600)
-    memory.add(" cafe\u0301  IS\nopen", importance=0.9, tags="c")
-    last = memory.add("café is open", importance=1e-7, ttl=0.001)
+    memory.add(" Cafe\u0301  is\nopen", importance=0.9, tags="c")
+    last = memory.add("Café is  open", importance=1e-7, ttl=0.001)
 
     assert (first.created, last.created, last.entry) == (True, False, memory.get(first.id))
     assert (last.entry.content, last.entry.tags) == ("Café is open", ("a b", "c"))
@@ -268,7 +268,7 @@ BAD: list[tuple[Callable[[Any], object], str, str]] = [
     (lambda m: m.search(tiers="cool"), OPTION, "hot, warm, cold"),
     (lambda m: m.forget("17"), NAME, "32 hexadecimal digits"),
     (lambda m: m.supersede("0" * 32, "x"), "memory-entry-not-found", "has no entry"),
-    (lambda m: m.supersede(m.search()[0].id, "KNOWN"), ENTRY, "supersede itself"),
+    (lambda m: m.supersede(m.search()[0].id, " known"), ENTRY, "supersede itself"),
     (lambda m: m.trace("t", -1, "", success=True, duration_ms=1), ENTRY, "or their number"),
     (lambda m: m.trace("t", 1, "", "yes", 1), ENTRY, "True or False"),
     (lambda m: m.trace("t", 1, "", success=True, duration_ms=-1), ENTRY, "milliseconds"),

@@ -150,9 +150,9 @@ def test_a_lost_reply_imports_once(proxy: LossyProxy, namespace: str) -> None:
     ("line", "text"),
     [
         ("{", "Line 3"),
-        (b"\xff", "Line 3"),
+        (b"\xff", "line 3 is not UTF-8"),
         ("[]", "JSON object"),
-        ({"content": "a"}, "expected a JSON object"),
+        ({"content": "a"}, "line 3 is dict, not a string"),
         ("{}", "content is empty"),
         ('{"content": "a", "tag": "b"}', "did you mean"),
         ('{"content": "a", "uses": -1}', "uses"),

@@ -119,10 +119,10 @@ def test_the_states_of_cold_entries_count(
 
 @pytest.mark.integration
 @pytest.mark.parametrize("ttl", [None, 600])
-def test_the_tenant_that_has_filled_the_memory_gives_way(
-    server: Server, tiers: Tiers, caplog: pytest.LogCaptureFixture, ttl: int | None
+def test_the_tenant_that_fills_the_memory_leaves_room_for_others(
+    server: Server, tiers: Tiers, ttl: int | None
 ) -> None:
-    """It is refused itself, and its importance does not count against others."""
+    """It is rejected early, and keeps all that was accepted."""
     server.config(maxmemory=str(2 * MAXMEMORY))
 
     def add(tenant: str, amount: int, importance: float) -> None:
@@ -133,7 +133,7 @@ def test_the_tenant_that_has_filled_the_memory_gives_way(
     add("shop", 2, 0.1)
     with raises_code("memory-full"):
         add("hog", 1000, 1)
-    add("shop", 5, 0.1)
+    accepted = tiers.memory.scopes()["tenant:hog"]
+    add("shop", 4, 0.1)
 
-    assert tiers.memory.scopes()["tenant:shop"] == 7
-    assert "owners: tenant hog" in caplog.text
+    assert tiers.memory.scopes() == {"tenant:shop": 6, "tenant:hog": accepted}

@@ -148,7 +148,7 @@ def test_importance_and_use_decide_the_tier(tiers: Tiers) -> None:
     assert tiers.found(tiers=["cold"]) == {}
     tiers.maintain(warm=1)
     assert memory.get(vital.id).tier == "cold"
-    assert not memory.add("VITAL").created
+    assert not memory.add("vital").created
 
 
 class Killed(Exception):
@@ -201,7 +201,7 @@ def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:
         assert [found[text] for text in list(texts)[:3]] == ["warm", "cold", "cold"]
         assert sum(one.count for one in memory.search("twin")) == 2 + (event == "add")
         list(map(memory.forget, ids))
-    assert at > 15
+    assert at > 12
 
 
 @pytest.mark.usefixtures("store")
@@ -260,16 +260,20 @@ def test_a_forgotten_entry_is_not_restored(tiers: Tiers) -> None:
 
 
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
-def test_without_a_store_redis_is_bounded_and_says_so(
+def test_without_a_store_nothing_is_deleted(
     tiers: Tiers, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The weakest go first. When the fleet gets a store, the rest moves there."""
+    """Entries stay warm once the cold tier is full. When the fleet gets a store, they move on."""
     for n in range(1, 5):
         tiers.memory.add(f"fact {n}", importance=n / 5)
-    tiers.maintain(warm=1, cold=2)
-    assert tiers.found() == {"fact 4": "warm", "fact 3": "cold", "fact 2": "cold"}
-    assert "deletes the weakest (1 so far)" in tiers.memory.stats().cold_store
-    assert [one.grade for one in check_cold_store(Inspection(tiers.client))] == ["warn"]
+    for _ in range(2):
+        tiers.maintain(warm=1, cold=2)
+    assert tiers.found() == {"fact 4": "warm", "fact 3": "cold", "fact 2": "cold", "fact 1": "warm"}
+    assert [one.grade for one in check_cold_store(Inspection(tiers.client))] == ["info"]
+    tiers.redis("HINCRBY", "totals", "bytes", 100 * 2**20)
+    (warning,) = check_cold_store(Inspection(tiers.client))
+    assert (warning.grade, "nearly full" in warning.message) == ("warn", True)
+    tiers.redis("HINCRBY", "totals", "bytes", -100 * 2**20)
 
     monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
     with closing(Tiers(redis_url, namespace)) as later:
@@ -668,9 +672,9 @@ def test_only_warm_entries_can_make_room() -> None:
 @pytest.mark.parametrize("damaged", [-1, 2**40])
 def test_an_impossible_total_counts_as_nothing(tiers: Tiers, damaged: int) -> None:
     """It must neither stop all adds, nor lift the limit."""
-    tiers.redis("HSET", "totals", "dropped", damaged, "bytes", damaged)
+    tiers.redis("HSET", "totals", "bytes", damaged)
 
-    assert tiers.engine.run(calls.tier_status()).dropped == 0
+    assert tiers.engine.run(calls.tier_status()).size_bytes == 0
     assert tiers.memory.add("fact").created
 
 

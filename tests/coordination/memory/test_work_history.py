@@ -13,10 +13,12 @@ import coordq
 from benchmarks.state import end_to_end
 from coordq import Client
 from coordq.base.ids import new_id
+from coordq.coordination.memory.calls import BYTES_MAX
 from coordq.coordination.memory.work_history._sync.task_summaries import read_summaries
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary, record
 from coordq.coordination.plans.services import PlanSnapshotter
 from coordq.engine import agent_keys, keys
+from coordq.errors import Refused
 from coordq.interfaces.cli.root import cli
 from coordq.testing import InProcessWorker
 from tests.coordination.memory.work_history_support import claim, record_all, root, run, run_round
@@ -53,6 +55,18 @@ def test_past_work_outlives_the_task_by_a_rule(client: Client) -> None:
     client.engine.execute(0, "DEL", f"{root(client)}t:{task_id}")
 
     assert [one.id for one in client.memory.past_work("shipped")] == [before.id]
+
+
+def test_a_rule_leaves_room_for_the_entries_of_agents(client: Client) -> None:
+    client.memory.set_rule("all", ["succeeded"])
+    client.memory.add("the first fact")
+    run(client, "bob", "deploy", "s")
+    client.engine.execute(0, "HSET", f"{root(client)}memory:totals", "bytes", BYTES_MAX * 95 // 100)
+
+    with pytest.raises(Refused, match="delete a rule"):
+        record_all(client)
+
+    assert client.memory.add("the second fact").created
 
 
 def test_past_work_outlives_the_task_without_a_rule(client: Client) -> None:
@@ -103,7 +117,7 @@ def test_a_forgotten_task_that_ends_again_is_past_work_again(client: Client) -> 
 
 def test_forget_tells_the_id_of_an_entry_from_the_uuid_of_a_task(client: Client) -> None:
     """The hash of one text in 262,144 has the form of such a UUID without its dashes."""
-    entry = client.memory.add("fact 356343")
+    entry = client.memory.add("fact 973422")
     assert coordq.uuid_to_id(entry.id)
     (task_id,) = run(client, "bob", "deploy", "f")
 

@@ -27,7 +27,7 @@ def loro_checksum(data: bytes) -> bytes:
     lanes = [seed + p1 + p2, seed + p2, seed, seed - p1]
     for index, word in enumerate(words[:whole]):
         lanes[index % 4] = _rotate(lanes[index % 4] + word * p2, 13) * p1
-    value = sum(map(_rotate, lanes, (1, 7, 12, 18))) + len(data)
+    value = sum(map(_rotate, lanes, (1, 7, 12, 18), strict=True)) + len(data)
     for word in words[whole:]:
         value = _rotate(value + word * p3, 17) * p4
     for byte in data[len(words) * 4 :]:

@@ -410,7 +410,7 @@ def test_a_milestone_keeps_its_date_when_its_items_change(client: Client) -> Non
     with client.plans.open("dates", me="ada") as plan:
         plan.add("a")
         plan.add("b")
-        plan.set_milestone("beta", needs=["a"], by=1000)
+        plan.set_milestone("beta", needs=["a"], by=1e9)
 
         plan.set_milestone("beta", needs=["a", "b"])
         assert plan.milestones()[0].at_risk

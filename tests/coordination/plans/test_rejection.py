@@ -149,11 +149,28 @@ def test_a_second_reviewer_adds_its_reason(fleet: PlanFleet, ada: Plan) -> None:
     review, audit = take(ada, "review"), take(ada, "audit")
 
     review.finish("No test", reject="build")
-    assert fleet.client.plans.get("p")["audit"].round == 1
     audit.finish("Unsafe", reject="build")
 
     assert fleet.client.plans.get("p")["build"].reason == "No test\nUnsafe"
     assert sorted(do_the_rest(ada)) == sorted([*ALL_AGAIN, "audit"])
+
+
+@pytest.mark.parametrize("approves", ["before", "after"])
+def test_a_merge_needs_every_review_of_the_last_build(ada: Plan, approves: str) -> None:
+    """An item that does not lead to the merge keeps its outcome."""
+    ada.update({"audit": {"after": ["test"]}, "merge": {"after": ["review", "audit"]}})
+    ada.update({"announce": {"after": ["test"]}})
+    take(ada, "announce").finish()
+    review, audit = take(ada, "review"), take(ada, "audit")
+
+    if approves == "before":
+        audit.finish("Safe")
+    review.finish("No test", reject="build")
+    if approves == "after":
+        audit.finish("Safe")
+
+    again = do_the_rest(ada)
+    assert (sorted(again), again[-1]) == (sorted([*ALL_AGAIN, "audit"]), "merge")
 
 
 def test_the_claimant_of_an_items_task_can_reject(fleet: PlanFleet, ada: Plan) -> None:

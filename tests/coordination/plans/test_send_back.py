@@ -82,7 +82,7 @@ def test_a_second_rejection_counts_too(fleet: PlanFleet, ada: Plan, build_is: st
     rita, sam = fleet.open("rita"), fleet.open("sam")
     review, audit = take(rita, "review"), take(sam, "audit")
     rita.refresh()
-    assert rita["build"].update(status="todo", reason="No test") == ["audit"]
+    assert rita["build"].update(status="todo", reason="No test") == []
     review.finish()
     build = None if build_is == "waiting" else take(ada)
     if build and build_is == "done":

@@ -160,7 +160,7 @@ def test_the_oldest_snapshots_in_the_memory_are_surplus_a_hundred_at_a_time(
         "forgotten": [],
     }
 
-    surplus = fleet.engine.run(named_call("plans/record_snapshot", 0, args, list))
+    surplus = fleet.engine.run(named_call("plans/record_snapshot", 0, args, list, raw=True))
 
     assert surplus == [b"e%d p%d 1" % (n, n) for n in range(149, 49, -1)]
 

@@ -24,7 +24,6 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.redis_url import parse
 from coordq.interfaces.cli.root import cli
 from tests.clusters import Cluster
-from tests.raising import raises_code
 from tests.servers import Server
 
 
@@ -74,12 +73,6 @@ def test_the_user_is_for_one_database_and_an_open_server_is_reported(each_binary
     assert "has no password" in printed.stderr
 
 
-def test_redis_6_gets_no_user() -> None:
-    """There a judge could erase what it may read."""
-    with raises_code("server-too-old", match="Use Redis 7"):
-        judge_acl("ann", namespace="main", group="default", password="x", server_version="6.2.14")
-
-
 async def read_until_bob_is_heard(streams: JudgeStreams) -> list[str]:
     """Returns the senders of all that was read until a new message of bob arrives."""
     senders, message = [], str(clock.monotonic()).encode()
@@ -94,7 +87,7 @@ async def read_until_bob_is_heard(streams: JudgeStreams) -> list[str]:
 
 def test_a_judge_finds_its_streams_in_a_cluster(cluster: Cluster, namespace: str) -> None:
     """They share a hash slot, and its user may ask which node has it."""
-    acl = judge_acl("bob", namespace=namespace, group="default", password="x", server_version="7")
+    acl = judge_acl("bob", namespace=namespace, group="default", password="x")
     for node in cluster.primaries:
         node.ask(*acl)
 

@@ -18,11 +18,11 @@ from coordq.coordination.verdicts.model import (
     write_header,
 )
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.replay.context_protocols import SpawnRequest
+from coordq.work.replay.spawn_calls import spawn_digest
 from coordq.work.tasks.options.model import make_template
 from coordq.work.tasks.options.table import TaskOptions
-from coordq.work.tasks.values.ambiguous_values import HEADER
+from coordq.work.values.ambiguous_values import HEADER
 from tests.raising import raises_code
 
 

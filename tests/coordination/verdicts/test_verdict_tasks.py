@@ -22,7 +22,7 @@ from coordq.coordination.verdicts.model import is_answer
 from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
 from coordq.engine import keys, scripts
 from coordq.interfaces.cli.root import cli
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 from tests.coordination.verdicts.running_judges import new_group
 from tests.lost_reply import ENGINES
 from tests.proxy import LossyProxy

@@ -274,7 +274,7 @@ class BusShard:
 
     def _ordered(self, group: str) -> bool:
         text = self.execute("HGET", bu_keys.groups(self.root), group)
-        found = groups.read_group(group, text) if text else None
+        found = groups.read_group(group, text.decode()) if text else None
         return found is None or found.ordered
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
+from coordq.engine.codes import BUS
 from coordq.fleet.bus.calls.consumer_group import (
-    NOTHING,
-    UNREAD,
     ExclusiveConsumerReply,
     acquire_exclusive_consumer,
 )
@@ -23,7 +22,7 @@ def reserve_group(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.publish("t.x", 1)
 
     def check(reply: ExclusiveConsumerReply) -> None:
-        assert reply == ExclusiveConsumerReply("", {"t.x": UNREAD, "t.y": NOTHING})
+        assert reply == ExclusiveConsumerReply("", {"t.x": BUS.HAS_UNREAD, "t.y": BUS.HAS_ALL})
         assert bus.run(acquire_exclusive_consumer(0, "g", "r2")).owner == "r1"
 
     return acquire_exclusive_consumer(0, "g", "r1", channels=["t.x", "t.y"]), check

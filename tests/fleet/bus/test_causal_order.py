@@ -320,6 +320,7 @@ def test_a_restarted_publisher_is_a_new_publisher() -> None:
     assert CausalContext("ada").publisher != CausalContext("ada").publisher
 
 
+@pytest.mark.forks
 def test_a_forked_publisher_is_a_new_publisher() -> None:
     """Two processes must not use the same numbers."""
     ada = CausalContext("ada")

@@ -8,7 +8,11 @@ from coordq import Client
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, RemovedGroup, unsubscribe
-from coordq.fleet.bus.calls.listener_registry import register_listeners, subscription_version
+from coordq.fleet.bus.calls.listener_registry import (
+    register_listeners,
+    retire_group,
+    subscription_version,
+)
 from coordq.work.tasks.events.model import read_entry
 from tests.fleet.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
@@ -111,7 +115,7 @@ def test_a_group_stays_while_its_member_renews_though_its_first_call_was_lost(
 
 
 def test_an_abandoned_group_is_removed(bus: BusShard) -> None:
-    """An event reports it, and publishers continue."""
+    """Its messages become dead letters, an event reports it, and publishers continue."""
     bus.new_group("g", "t.*", abandon=3600)
     bus.new_group("h", "t.*")
     bus.set_capacity("t.*", 2)
@@ -122,6 +126,7 @@ def test_an_abandoned_group_is_removed(bus: BusShard) -> None:
 
     assert bus.removed_groups() == [RemovedGroup("g", "abandoned", 2)]
     assert not bus.publish("t.x", 4)[0].full
+    assert sorted(letter.message().body for letter in bus.dead_letters()) == [1, 2]
     result = [
         (event.kind, event.subject, event.detail)
         for entry in bus.execute("XRANGE", f"{bus.root}events", "-", "+")
@@ -129,6 +134,37 @@ def test_an_abandoned_group_is_removed(bus: BusShard) -> None:
     ]
     assert result == [("bus-group-dropped", "g", "abandoned 2")]
     assert bus.execute("HGET", f"{bus.root}counters", "event bus-group-abandoned") == b"1"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("group", "channel"), [("g", "t.x"), ("@ada", "@ada")])
+def test_a_group_without_a_consumer_loses_no_message(
+    bus: BusShard, group: str, channel: str
+) -> None:
+    """After a day it stops blocking publishers, and it still gets later messages."""
+    bus.new_group(group, "t.*")
+    bus.set_capacity(channel, 3)
+    bus.publish(channel, 1, 2, 3)
+    assert bus.publish(channel, 4)[0].full
+    bus.pass_time(2 * DAY_MS)
+
+    assert bus.removed_groups() == []
+    assert not bus.publish(channel, 4)[0].full
+    assert [letter.message().body for letter in bus.dead_letters()] == [1]
+    assert bus.receive_bodies(group) == [2, 3, 4]
+
+    bus.cleanup()
+    assert bus.publish(channel, 5)[0].full
+
+
+def test_the_group_of_a_deleted_listener_is_removed_after_a_day(bus: BusShard) -> None:
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.pass_time(2 * DAY_MS)
+    bus.run(retire_group(0, "g", ""))
+
+    assert bus.removed_groups() == [RemovedGroup("g", "abandoned", 1)]
+    assert [letter.group for letter in bus.dead_letters()] == ["g"]
 
 
 def test_a_group_without_messages_is_kept(bus: BusShard) -> None:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.engine.codes import BUS
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus.calls.consumer_group import (
-    LATER,
-    NOTHING,
-    UNREAD,
     ExclusiveConsumerReply,
     acquire_exclusive_consumer,
 )
@@ -51,7 +49,11 @@ def test_undelivered_messages_remain(bus: BusShard, priority: str) -> None:
     bus.new_group("g", "t.**")
     bus.publish("t.x", 1, priority=priority)
 
-    assert (remaining(bus), remaining(bus, "t"), remaining(bus, "t.x.y")) == (UNREAD, NOTHING, 0)
+    assert (remaining(bus), remaining(bus, "t"), remaining(bus, "t.x.y")) == (
+        BUS.HAS_UNREAD,
+        BUS.HAS_ALL,
+        0,
+    )
 
 
 def test_messages_of_this_consumer_do_not_remain(bus: BusShard) -> None:
@@ -59,11 +61,11 @@ def test_messages_of_this_consumer_do_not_remain(bus: BusShard) -> None:
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
     given = bus.receive("g").entries
-    assert remaining(bus) == NOTHING
+    assert remaining(bus) == BUS.HAS_ALL
 
     bus.ack(*given)
 
-    assert remaining(bus) == NOTHING
+    assert remaining(bus) == BUS.HAS_ALL
 
 
 def test_messages_of_another_consumer_may_come_later(bus: BusShard) -> None:
@@ -72,7 +74,7 @@ def test_messages_of_another_consumer_may_come_later(bus: BusShard) -> None:
     bus.publish("t.x", 1)
     bus.receive("g", consumer="r2")
 
-    assert remaining(bus) == LATER
+    assert remaining(bus) == BUS.COMES_LATER
 
 
 def test_rejected_and_expired_messages_come_later(bus: BusShard) -> None:
@@ -80,14 +82,14 @@ def test_rejected_and_expired_messages_come_later(bus: BusShard) -> None:
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
     bus.settle("n", *bus.receive("g").entries, delay_ms=5_000)
-    assert remaining(bus) == LATER
+    assert remaining(bus) == BUS.COMES_LATER
     bus.pass_time(6_000)
     bus.receive("g")
-    assert remaining(bus) == NOTHING
+    assert remaining(bus) == BUS.HAS_ALL
 
     bus.pass_time(31_000)
 
-    assert remaining(bus) == LATER
+    assert remaining(bus) == BUS.COMES_LATER
 
 
 def test_the_search_in_a_large_group_is_limited(bus: BusShard) -> None:
@@ -98,13 +100,13 @@ def test_the_search_in_a_large_group_is_limited(bus: BusShard) -> None:
     while bus.receive("g", want=500).entries:
         pass
 
-    assert remaining(bus) == LATER
-    assert remaining(bus, "t.y") == LATER
+    assert remaining(bus) == BUS.COMES_LATER
+    assert remaining(bus, "t.y") == BUS.COMES_LATER
 
 
 def test_a_missing_group_has_nothing(bus: BusShard) -> None:
     """It counts as empty."""
-    assert remaining(bus) == NOTHING
+    assert remaining(bus) == BUS.HAS_ALL
 
 
 def test_damaged_entries_in_flight_are_not_waited_for(engine: Engine) -> None:
@@ -113,4 +115,4 @@ def test_damaged_entries_in_flight_are_not_waited_for(engine: Engine) -> None:
     bus.new_group("g", "t.*")
     bus.execute("ZADD", f"{bus.root}bus:in-flight:g", 2**50, "nonsense", 2**50, "nt.x 1-0")
 
-    assert remaining(bus) == NOTHING
+    assert remaining(bus) == BUS.HAS_ALL

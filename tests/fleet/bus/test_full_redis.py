@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from coordq.engine.codes import BUS
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import RedisFull
-from coordq.fleet.bus.calls.consumer_group import UNREAD, acquire_exclusive_consumer, unsubscribe
+from coordq.fleet.bus.calls.consumer_group import acquire_exclusive_consumer, unsubscribe
 from coordq.fleet.bus.calls.receive import extend_visibility
 from coordq.fleet.bus.dead_letters.calls import purge_dead_letters
 from tests.fleet.bus.bus_shard import BusShard
@@ -50,7 +51,7 @@ def test_publishing_fails(bus: BusShard) -> None:
 def test_a_group_can_be_reserved(bus: BusShard) -> None:
     """Consumers in causal order make room, too."""
     assert bus.run(acquire_exclusive_consumer(0, "g", "r1", channels=["t.x"])).remaining == {
-        "t.x": UNREAD
+        "t.x": BUS.HAS_UNREAD
     }
 
 

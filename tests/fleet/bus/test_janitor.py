@@ -10,6 +10,7 @@ import pytest
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
+from coordq.engine.codes import SETTLEMENT
 from coordq.errors import StaleEpoch
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.listener_registry import retire_group
@@ -135,7 +136,18 @@ def reject_one(client: Client, group: str) -> None:
         next(iter(messages)).reject("a bug")
 
 
-def test_the_group_with_the_most_dead_letters_loses_its_oldest(
+def test_failed_messages_are_kept_beyond_ten_thousand(bus: BusShard, client: Client) -> None:
+    reject_one(client, "rare")
+    bus.subscribe(ConsumerGroup("failing", ("busy",)))
+    for start in range(0, 10_250, 250):
+        client.bus.publish_many([("busy", start + number) for number in range(250)])
+        while entries := bus.receive("failing").entries:
+            bus.settle(SETTLEMENT.DEAD_LETTER, *entries)
+
+    assert len(client.bus.dead_letters.list(limit=20_000)) == 10_251
+
+
+def test_the_overflow_of_a_deleted_listener_is_capped(
     bus: BusShard, client: Client, redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A removed listener on a busy topic leaves the others theirs. The loss is logged once."""
@@ -154,11 +166,11 @@ def test_the_group_with_the_most_dead_letters_loses_its_oldest(
     kept = letters.list(limit=20_000)
     bodies = sorted(letter.message().body for letter in kept if letter.group == "gone")
     lost = bodies[0]
-    assert (len(kept), bodies) == (10_000, list(range(lost, lost + 9998)))
+    assert (len(kept), bodies) == (10_002, list(range(lost, lost + 10_000)))
     assert caplog.text.count(f"group gone has lost its {lost} oldest") == 1
 
     ids = [letter.id for letter in kept]
     with ThreadPoolExecutor() as threads:
         requeued = threads.submit(letters.requeue, *ids[:600])
-        assert letters.purge(*ids) + requeued.result() == 10_000
+        assert letters.purge(*ids) + requeued.result() == 10_002
     assert bus.execute("KEYS", f"{bus.root}owned*") == []

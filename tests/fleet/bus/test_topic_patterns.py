@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordq.engine.scripts import library_source
+from coordq.engine.scripts import link
 from coordq.engine.sync_engine import Engine
 from coordq.work.handlers.topics import matches
 from tests.fleet.bus.bus_shard import BusShard
@@ -36,8 +36,10 @@ PAIRS = (
 
 def match_in_lua(engine: Engine, wanted: str, published: str) -> bool:
     """The result of lua/bus/lib/topic.lua."""
-    text = library_source("bus/lib/topic")
-    source = f"{text}\nreturn topic_matches(ARGV[1], ARGV[2]) and 1 or 0"
+    source = link(
+        "--- @import topic_matches from bus/lib/topic\n"
+        "return topic_matches(ARGV[1], ARGV[2]) and 1 or 0\n"
+    )
     return bool(engine.execute(0, "EVAL", source, 0, wanted, published))
 
 

@@ -89,7 +89,7 @@ def compare_and_set(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The register has one more version."""
 
     def check(reply: Any) -> None:
-        assert reply == [b"", b"data"]
+        assert reply == ["", "data"]
         assert shard.execute("HGET", shard.key("register:k"), "version") == b"1"
 
     return Call("consensus/compare_and_set", 0, (0, "k", 0, "data"), list), check
@@ -101,6 +101,16 @@ def read_register(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.execute("HSET", shard.key("register:k"), "version", 1, "data", "data")
 
     def check(reply: Any) -> None:
-        assert reply == [b"", b"data"]
+        assert reply == ["", "data"]
 
     return Call("consensus/read_register", 0, (0, "k", 0), list), check
+
+
+@case
+def announce_store(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The address is stored as it was sent."""
+
+    def check(_: Any) -> None:
+        assert shard.execute("HGET", shard.key("store-binding"), "announced") == b"etcd://a"
+
+    return Call("consensus/announce_store", 0, ("etcd://a",), int), check

@@ -104,7 +104,7 @@ def set_read_only(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The operator and the reason are stored."""
 
     def check(_: Any) -> None:
-        mode = modes.parse_read_only(shard.execute("GET", shard.key("read-only")))
+        mode = modes.parse_read_only(shard.engine.execute_text(0, "GET", shard.key("read-only")))
         assert mode is not None
         assert (mode.who, mode.reason) == ("ann", "a move")
 

@@ -31,7 +31,7 @@ LEADERS_SCRIPTS = [name for name in scripts.names() if takes_an_epoch(name)]
 def send(engine: Engine, name: str, shard: int, epoch: int) -> Any:
     """Call a script of the leader under an epoch, with arguments that do not matter."""
     rest = ("0",) * (len(scripts.load(name).args) - 1)
-    return engine.run(Call(name, shard, (epoch, *rest), lambda reply: reply))
+    return engine.run(Call(name, shard, (epoch, *rest), lambda reply: reply, raw=True))
 
 
 def test_the_scripts_of_the_leader_are_found() -> None:

@@ -108,7 +108,7 @@ MISTAKES = {
     "[group.web]": "group is not known; did you mean 'groups'?",
     WEB + "limits = { max_ras = 1 }": "[groups.web.limits] max_ras is not known; "
     "did you mean 'max_rss'?",
-    WEB + "xyzzy = 1": "[groups.web] xyzzy is not known; known here: targets, queues, workers",
+    WEB + "xyzzy = 1": "[groups.web] xyzzy is not known; known here: concurrency, processes",
     "[supervisor]\nlaese = 1": "[supervisor] laese is not known; did you mean 'lease'?",
     WEB + "autoscale = { cooldwon = 1 }": "[groups.web.autoscale] cooldwon is not known; "
     "did you mean 'cooldown'?",
@@ -152,8 +152,8 @@ MISTAKES = {
     WEB + "health_host = 3": "[groups.web] health_host = 3: write text in quotes",
     WEB + "health_host = ' '": "[groups.web] health_host = ' ': write text in quotes",
     WEB + f"workers = '{'x' * 200}'": "xxx...: write a whole number",
-    "name = ''": "name = '': name name '' is not allowed",
-    "zone = 5": "zone = 5: name name 5 is not a string but int",
+    "name = ''": "name = '': fleet name '' is not allowed",
+    "zone = 5": "zone = 5: zone name 5 is not a string but int",
     "[supervisor]\nenabled = 'yes'": "[supervisor] enabled = 'yes': write true or false",
     # values out of range
     WEB + "workers = 257": "[groups.web] workers = 257: write a whole number from 0 to 256",
@@ -174,7 +174,7 @@ MISTAKES = {
     WEB + "queues = 5": "[groups.web] queues = 5: write a list of queues",
     WEB + "stall = { policy = 'kil' }": "[groups.web.stall] policy = 'kil': write one of report, "
     "kill; did you mean 'kill'?",
-    "name = 'a:b'": "name = 'a:b': name name 'a:b' is not allowed: write",
+    "name = 'a:b'": "name = 'a:b': fleet name 'a:b' is not allowed: write",
     "namespace = 'Main'": "namespace = 'Main': namespace name 'Main' is not allowed",
     "[groups.'a b']\ntargets = 'x'": "[groups.a b] group name 'a b' is not allowed",
     "[groups.'a:b']\ntargets = 'x'": "[groups.a:b] group name 'a:b' is not allowed: write",

@@ -10,7 +10,7 @@ from typing import Literal
 
 import pytest
 
-from coordq.fleet.spawner.managed_process import LINE_MAX, LogRelay
+from coordq.fleet.spawner.log_relay import LINE_MAX, LogRelay
 from coordq.work.process.logs import Format, JSONFormatter, TextFormatter
 
 Capture = pytest.CaptureFixture[str]
@@ -111,7 +111,7 @@ async def test_all_output_is_copied_when_a_process_has_ended(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its last lines say why, and may be more than one read takes."""
-    monkeypatch.setattr("coordq.fleet.spawner.managed_process.READ_MAX", 4)
+    monkeypatch.setattr("coordq.fleet.spawner.log_relay.READ_MAX", 4)
     reader, writer = os.pipe()
     os.write(writer, b"one\ntwo\nthree\n")
     os.close(writer)

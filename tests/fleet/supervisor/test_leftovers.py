@@ -189,8 +189,7 @@ def test_blobs_are_kept_for_backups_unless_a_user_deletes_their_task(
 
     let_days_pass(client, 2)
     assert not list(tmp_path.glob("*/*"))
-    client.queues.set_blob_retention(0)
-    assert mentions(client, "blob") == []
+    assert all(key.endswith(b"blob-retention") for key in mentions(client, "blob"))
 
 
 @pytest.mark.integration

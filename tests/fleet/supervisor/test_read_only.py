@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.engine.call import as_text
 from coordq.errors import ReadOnly, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.read_only import TTL_MS, end_read_only, parse_read_only, set_read_only
@@ -151,7 +152,7 @@ def test_a_leader_does_not_end_what_an_operator_set(shard: ShardClient) -> None:
     assert not shard.run(end_read_only(0, epoch=7))
     assert not make_read_only(shard, epoch=7, reason="a minority")
 
-    mode = parse_read_only(shard.execute("GET", shard.key("read-only")))
+    mode = parse_read_only(shard.engine.execute_text(0, "GET", shard.key("read-only")))
     assert mode is not None
     assert (mode.by_operator, mode.reason) == (True, "rack 3 is moved")
 
@@ -167,9 +168,9 @@ def test_an_operator_ends_what_a_leader_set(shard: ShardClient) -> None:
 def test_renewing_it_keeps_the_start_time(shard: ShardClient) -> None:
     """People want to know how long it has lasted."""
     make_read_only(shard, epoch=7)
-    first = parse_read_only(shard.execute("GET", shard.key("read-only")))
+    first = parse_read_only(shard.engine.execute_text(0, "GET", shard.key("read-only")))
     make_read_only(shard, epoch=7, reason="still a minority")
-    second = parse_read_only(shard.execute("GET", shard.key("read-only")))
+    second = parse_read_only(shard.engine.execute_text(0, "GET", shard.key("read-only")))
 
     assert first is not None
     assert second is not None
@@ -193,7 +194,7 @@ def test_an_unreadable_value_still_stops_work(shard: ShardClient, text: bytes) -
     """The key exists; its text is only for people."""
     shard.execute("SET", shard.key("read-only"), text)
 
-    assert parse_read_only(text) is not None
+    assert parse_read_only(as_text(text)) is not None
     with pytest.raises(ReadOnly):
         shard.enqueue_request(task_request())
 
@@ -204,7 +205,7 @@ def test_an_unreadable_value_still_stops_work(shard: ShardClient, text: bytes) -
 )
 def test_the_mode_says_who_has_set_it(by: str, role: str) -> None:
     """That decides who can end it."""
-    mode = parse_read_only(f"{by} 7 ada a reason".encode())
+    mode = parse_read_only(f"{by} 7 ada a reason")
 
     assert mode is not None
     assert (mode.role, mode.to_json()["by"]) == (role, by)

@@ -23,7 +23,7 @@ from coordq.work.flows.status.calls import get_flow
 from tests.fixtures.processes import NewSupervisor
 from tests.waiting import wait_until
 from tests.work.flows.flow_client import FlowClient, after, node, plan
-from tests.work.handlers.waits.wait_helpers import resolve, suspend, wait
+from tests.work.replay.waits.wait_helpers import resolve, suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, edit_record
 

@@ -69,7 +69,7 @@ def test_an_answer_is_counted_and_passed_on_unchanged(path: str, body: Any, answ
         (stream({"choices": [{"delta": {"content": "half"}, "finish_reason": ""}]}), 502),
         ('{"choices": [', 502),
         (json.dumps({"error": {"code": 401, "message": KEY}}), 401),
-        (stream({"type": "error", "error": {"type": "overloaded_error"}}), 500),
+        (stream({"type": "error", "error": {"type": "overloaded_error"}}), 503),
     ],
     ids=["cut stream", "cut JSON", "error", "error in a stream"],
 )

@@ -20,7 +20,7 @@ from coordq import Client
 from coordq.errors import InvalidInput, TaskFailed
 from coordq.integrations.any_agent import ModelUsage, durable_models
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker
-from coordq.work.handlers import current
+from coordq.work.replay import current
 from tests.fixtures.processes import NewWorker
 from tests.integrations.any_agent import sdk_agents, support
 from tests.integrations.any_agent.sdk_agents import AGENTS, async_chat, chat, openai_client

@@ -58,20 +58,16 @@ def test_a_replay_gets_the_result_with_its_types(tasks: Tasks) -> None:
     assert tasks.client.tasks.steps(handle.id)[-1].key.startswith("find_order[")
 
 
-def test_a_tool_that_keeps_state_for_later_calls_gets_a_warning(tasks: Tasks) -> None:
-    """After a replay, the next tool would write into the wrong folder."""
-
-    class Workspace:
-        folder = "."
-
+def test_a_method_with_a_common_name_is_named_after_its_class(tasks: Tasks) -> None:
+    class ReadFile:
         @durable_tool
-        def create_project(self, name: str) -> None:
-            self.folder = name
+        def exec(self, path: str) -> str:
+            return path
 
-    handle = tasks.start(lambda: Workspace().create_project("novel"))
-    handle.result(60)
+    handle = tasks.start(lambda: ReadFile().exec("a.txt"))
 
-    assert "the tool create_project has set folder" in tasks.log(handle)
+    assert handle.result(60) == "a.txt"
+    assert tasks.client.tasks.steps(handle.id)[-1].key.startswith("ReadFile[")
 
 
 def test_equal_calls_for_different_objects_get_a_warning(tasks: Tasks) -> None:

@@ -10,11 +10,19 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from benchmarks.state.postgres_server import PostgresServer
 from coordq.base import settings
 from tests.pages import read_page
 from tests.work.worker.process_tree import ProcessTree
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+
+
+def postgres_settings(postgres: PostgresServer, **more: Any) -> dict[str, Any]:
+    """Returns an entry of `DATABASES`."""
+    host = postgres.url.partition("host=")[2]
+    engine = "django.db.backends.postgresql"
+    return {"ENGINE": engine, "NAME": "postgres", "USER": "coordq", "HOST": host, **more}
 
 
 class Command(ProcessTree):
@@ -63,9 +71,9 @@ class Project:
         assert done.returncode == code, done.stdout
         return done.stdout
 
-    def shell(self, program: str) -> str:
+    def shell(self, program: str, code: int = 0) -> str:
         """Runs a program with Django set up."""
-        return self.manage("shell", "--no-imports", "-c", program)
+        return self.manage("shell", "--no-imports", "-c", program, code=code)
 
     def worker(self, *options: str, ready_text: str = "serves:") -> Command:
         """`manage.py coordq worker`, for a `with` block."""

@@ -17,11 +17,11 @@ NO_SERVER = "redis://127.0.0.1:1"
 
 
 def test_tasks_are_enqueued_on_commit_only(tmp_path: Path, redis_url: str) -> None:
-    """The cases are in `project/checks/on_commit.py`."""
+    """The cases are in `project/checks/on_commit.py` and `outbox.py`."""
     databases = {"default": SQLITE, "other": SQLITE}
     project = Project(tmp_path, COORDQ={"URL": redis_url}, DATABASES=databases)
 
-    assert "Ran 14 tests" in project.manage("test", "checks.on_commit")
+    assert "Ran 25 tests" in project.manage("test", "checks.on_commit", "checks.outbox")
 
 
 @pytest.mark.long
@@ -30,7 +30,7 @@ def test_the_inline_runner_shares_the_transaction_of_a_test(tmp_path: Path) -> N
     tasks = {"default": {"BACKEND": BACKEND}}
     project = Project(tmp_path, COORDQ={"URL": NO_SERVER, "EAGER": True}, TASKS=tasks)
 
-    assert "Ran 9 tests" in project.manage("test", "checks.inline", "shop.tests")
+    assert "Ran 10 tests" in project.manage("test", "checks.inline", "shop.tests")
 
 
 @pytest.mark.long
@@ -60,11 +60,11 @@ with transaction.atomic():
 def test_a_commit_waits_for_a_missing_redis_only_once(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:
-    """Thirty such waits would outlast the command's time limit. Each loss is logged."""
+    """Thirty such waits would outlast the command's time limit. Each failure is logged."""
     server = new_server()
     project = Project(tmp_path, COORDQ={"URL": server.url})
 
-    output = project.shell(OUTAGE.format(pid=server.pid))
+    output = project.shell(OUTAGE.format(pid=server.pid), code=1)
 
     assert output.count("could not be enqueued after its transaction had committed") == 30
 

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.state.postgres_server import PostgresServer
 from coordq import Client, connect, new_id
 from coordq.errors import TaskFailed
-from tests.integrations.django.support import Project
+from tests.integrations.django.support import Project, postgres_settings
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -28,12 +28,6 @@ for _ in "ab":  # under WSGI each async view has its own event loop
 """
 
 
-def database(postgres: PostgresServer, **more: Any) -> dict[str, Any]:
-    host = postgres.url.partition("host=")[2]
-    engine = "django.db.backends.postgresql"
-    return {"ENGINE": engine, "NAME": "postgres", "USER": "coordq", "HOST": host, **more}
-
-
 @pytest.fixture(scope="module")
 def site(
     tmp_path_factory: pytest.TempPathFactory, redis_url: str, postgres: PostgresServer
@@ -45,8 +39,8 @@ def site(
             tmp_path_factory.mktemp("django"),
             COORDQ={"URL": redis_url, "NAMESPACE": client.namespace},
             DATABASES={
-                "default": database(postgres, CONN_MAX_AGE=None),
-                "other": database(postgres),
+                "default": postgres_settings(postgres, CONN_MAX_AGE=None),
+                "other": postgres_settings(postgres),
             },
         )
         project.manage("migrate", "--run-syncdb")
@@ -170,7 +164,9 @@ def test_a_worker_in_a_test_uses_only_the_test_database(
     Django can drop its test database only if the worker has closed its connections.
     """
     pytest.importorskip("django")
-    project = Project(tmp_path, DATABASES={"default": database(postgres, CONN_MAX_AGE=None)})
+    project = Project(
+        tmp_path, DATABASES={"default": postgres_settings(postgres, CONN_MAX_AGE=None)}
+    )
     (project.folder / "shop/tests.py").write_text(WITH_A_WORKER)
 
     assert "Ran 2 tests" in project.manage("test", "shop", "--noinput")

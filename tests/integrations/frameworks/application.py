@@ -45,6 +45,8 @@ class Job:
     limits: list[str]
     events: bool = False
     notes: Notes = field(default_factory=Notes)
+    searched: list[int] = field(default_factory=list)
+    """Only `self` leads to this list, and not the context."""
 
     async def search(self, n: int) -> str:
         """Finds a number."""
@@ -59,6 +61,7 @@ class Job:
             await self.notes.has_found.wait()
         self.notes.searching -= 1
         self.notes.finds.append(Find(n))
+        self.searched.append(n)
         self.notes.last = n
         self.notes.has_found.set()
         if self._takes(f"throttle {n}"):
@@ -210,6 +213,7 @@ async def serve(
     async with new_client(url) as client:
         answer = await FRAMEWORKS[framework](job, client)
     notes = job.notes
+    (job.folder / "searched").write_text(str(job.searched))
     (job.folder / "notes").write_text(f"{notes.finds} {notes.last=} {notes.searching=}")
     return answer
 

@@ -23,6 +23,12 @@ class Answer:
     text: str = ""
     arguments: str = json.dumps({"folder": FOLDER})
     is_at_limit: bool = False
+    reason: str | None = ""
+    """Replaces the usual finish reason, unless it is empty."""
+    has_usage: bool = True
+    """Only Chat Completions can leave it out."""
+    error: Json | None = None
+    """The error at which a stream breaks off."""
 
     @property
     def _input(self) -> Json:
@@ -33,7 +39,9 @@ class Answer:
         middle = len('{"folder": "/data')
         return [self.arguments[:middle], self.arguments[middle:]]
 
-    def _reason(self, limit: str, text: str, call: str) -> str:
+    def _reason(self, limit: str, text: str, call: str) -> str | None:
+        if self.reason != "":
+            return self.reason
         return limit if self.is_at_limit else text if self.text else call
 
     def chat(self) -> Json:
@@ -44,7 +52,7 @@ class Answer:
         choice = {"index": 0, "message": {"role": "assistant", **message}, "finish_reason": reason}
         usage = {"prompt_tokens": 20, "completion_tokens": 10, "total_tokens": TOKENS}
         head = {"id": "a", "object": "chat.completion", "created": 1, "model": "m"}
-        return {**head, "choices": [choice], "usage": usage}
+        return {**head, "choices": [choice], "usage": usage if self.has_usage else None}
 
     def chat_stream(self) -> Iterator[Json | None]:
         whole: Json = self.chat() | {"object": "chat.completion.chunk"}
@@ -187,6 +195,8 @@ class BrokenProvider(ThreadingHTTPServer):
         self.answers: list[Answer] = []
         self.requests: list[Json] = []
         self.breaks_first_stream = False
+        self.refusals: list[tuple[int, dict[str, str], Json]] = []
+        """The status, the headers and the error of each of the first answers."""
         self.error_status = 0
         """If set, each answer is an error that repeats the request's headers."""
 
@@ -203,6 +213,9 @@ class _Handler(BaseHTTPRequestHandler):
         server.requests.append(request)
         api = self.path.split("/")[1]
         is_stream = request.get("stream") or "stream" in self.path
+        if server.refusals:
+            self._refuse(*server.refusals.pop(0))
+            return
         self.send_response(server.error_status or 200)
         is_json = server.error_status or not is_stream
         self.send_header("content-type", "application/json" if is_json else "text/event-stream")
@@ -219,9 +232,19 @@ class _Handler(BaseHTTPRequestHandler):
             return
         for event in getattr(answer, f"{api}_stream")():
             if event is not None:
-                self.wfile.write(_aws_event(event) if api == "bedrock" else _server_sent(event))
+                self.wfile.write(aws_event(event) if api == "bedrock" else _server_sent(event))
             elif server.breaks_first_stream and len(server.requests) == 1:
                 return
+            elif answer.error:
+                self.wfile.write(_server_sent({"type": "error", "error": answer.error}))
+                return
+
+    def _refuse(self, status: int, headers: dict[str, str], error: Json) -> None:
+        self.send_response(status)
+        for name, value in {"content-type": "application/json", **headers}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(json.dumps({"error": error, **error}).encode())
 
 
 def _server_sent(event: Json) -> bytes:
@@ -229,11 +252,11 @@ def _server_sent(event: Json) -> bytes:
     return f"{name}data: {json.dumps(event)}\n\n".encode()
 
 
-def _aws_event(event: Json) -> bytes:
+def aws_event(event: Json, category: str = "event") -> bytes:
     """Encodes an event as a message of AWS's binary event streams."""
     ((kind, content),) = event.items()
     headers = b""
-    for name, value in {":message-type": "event", ":event-type": kind}.items():
+    for name, value in {":message-type": category, f":{category}-type": kind}.items():
         headers += struct.pack(">B", len(name)) + name.encode()
         headers += struct.pack(">BH", 7, len(value)) + value.encode()
     body = headers + json.dumps(content).encode()

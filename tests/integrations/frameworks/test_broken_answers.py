@@ -10,6 +10,7 @@ import pytest
 
 from coordq import Client
 from coordq.errors import TaskFailed
+from coordq.integrations.agent_core.provider_errors import FREE_WAITS_MAX
 from coordq.testing import InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.integrations.frameworks import tidy
@@ -20,12 +21,16 @@ from tests.integrations.frameworks.broken_provider import (
     Answer,
     BrokenProvider,
 )
+from tests.waiting import wait_until
 
 for package in ("agents", "langchain_anthropic", "langchain_google_genai", "pydantic_ai"):
     pytest.importorskip(package)
 
 pytestmark = pytest.mark.integration
 each_combination = pytest.mark.parametrize(("integration", "api"), tidy.COMBINATIONS)
+each_integration = pytest.mark.parametrize(
+    "integration", ["block", "langchain", "pydantic_ai", "openai_agents"]
+)
 streamed_or_not = pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 
 
@@ -39,9 +44,16 @@ def server(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[BrokenPr
         provider.shutdown()
 
 
-def start(client: Client, server: BrokenProvider, integration: str, api: str, stream: bool) -> Any:  # noqa: FBT001 - a parameter of the tests
+def start(
+    client: Client,
+    server: BrokenProvider,
+    integration: str,
+    api: str,
+    stream: bool,  # noqa: FBT001 - a parameter of the tests
+    **options: Any,
+) -> Any:
     args = {"integration": integration, "api": api, "url": server.url, "stream": stream}
-    return client.tasks.enqueue("tidy", args)
+    return client.tasks.enqueue("tidy", args, **options)
 
 
 @each_combination
@@ -57,13 +69,10 @@ def test_a_stream_that_ends_in_a_tool_call_is_retried(
     assert server.requests[1] == server.requests[0]
 
 
-@pytest.mark.parametrize(
-    ("integration", "api"), [one for one in tidy.COMBINATIONS if one != ("openai_agents", "chat")]
-)
+@each_combination
 def test_a_stream_that_ends_in_a_text_is_retried(
     client: Client, server: BrokenProvider, integration: str, api: str
 ) -> None:
-    """The OpenAI Agents SDK hides the finish reason of Chat Completions."""
     server.answers = [Answer("Half"), Answer("Whole")]
     server.breaks_first_stream = True
 
@@ -93,7 +102,7 @@ def test_a_call_that_max_tokens_has_cut_off_is_paid_once_and_runs_no_tool(
     assert sum(step.cost for step in client.tasks.steps(handle.id)) >= TOKENS
 
 
-@pytest.mark.parametrize("integration", ["block", "langchain", "pydantic_ai", "openai_agents"])
+@each_integration
 def test_a_retry_of_the_task_asks_again_for_a_call_that_was_cut_off(
     client: Client, server: BrokenProvider, shell: Shell, integration: str
 ) -> None:
@@ -119,6 +128,148 @@ def test_a_text_that_max_tokens_has_cut_off_is_an_answer(
     server.answers = [Answer("Half", is_at_limit=True)]
 
     assert start(client, server, integration, api, stream).result(60) == "Half"
+
+
+@pytest.mark.parametrize(
+    ("integration", "api"), [one for one in tidy.COMBINATIONS if one[1] != "responses"]
+)
+@streamed_or_not
+def test_an_answer_with_an_abnormal_reason_is_paid_and_asked_for_again(
+    client: Client, server: BrokenProvider, integration: str, api: str, *, stream: bool
+) -> None:
+    """Neither the half call nor the half text is used."""
+    reasons = {"anthropic": "server_timeout", "gemini": "OTHER", "bedrock": "malformed_tool_use"}
+    reason = reasons.get(api, "abort")
+    half_call = Answer(arguments='{"folder": "/data', reason=reason)
+    server.answers = [half_call, Answer(), Answer("Half", reason=reason), Answer("Whole")]
+
+    handle = start(client, server, integration, api, stream)
+
+    assert (handle.result(60), tidy.deleted) == ("Whole", [FOLDER])
+    assert sum(step.cost for step in client.tasks.steps(handle.id)) == 4 * TOKENS
+
+
+@each_integration
+@streamed_or_not
+def test_a_text_that_a_filter_has_stopped_is_no_result(
+    client: Client, server: BrokenProvider, integration: str, *, stream: bool
+) -> None:
+    server.answers = [Answer("Half", reason="content_filter")]
+
+    with pytest.raises(TaskFailed, match="A content filter has stopped"):
+        start(client, server, integration, "chat", stream).result(60)
+
+    assert len(server.requests) == 1
+
+
+@each_integration
+@streamed_or_not
+@pytest.mark.parametrize("reason", [None, "eos"])
+def test_a_complete_answer_needs_none_of_the_usual_reasons(
+    client: Client, server: BrokenProvider, integration: str, reason: str | None, *, stream: bool
+) -> None:
+    server.answers = [Answer(reason=reason), Answer("Whole", reason=reason)]
+
+    assert start(client, server, integration, "chat", stream).result(60) == "Whole"
+    assert (tidy.deleted, len(server.requests)) == ([FOLDER], 2)
+
+
+@each_integration
+@streamed_or_not
+def test_a_server_that_reports_no_usage_stops_at_the_budget(
+    client: Client, server: BrokenProvider, integration: str, *, stream: bool
+) -> None:
+    server.answers = [Answer(has_usage=False)] * 3
+
+    with pytest.raises(TaskFailed, match="BudgetExceeded"):
+        start(client, server, integration, "chat", stream, budget=5).result(60)
+
+    assert len(server.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("integration", "api"), [one for one in tidy.COMBINATIONS if one[1] in {"chat", "responses"}]
+)
+@pytest.mark.parametrize("code", ["insufficient_quota", "context_length_exceeded"])
+def test_a_permanent_error_inside_a_stream_is_not_retried(
+    client: Client, server: BrokenProvider, integration: str, api: str, code: str
+) -> None:
+    server.answers = [Answer("Half", error={"code": code, "message": "It cannot work."})]
+
+    with pytest.raises(TaskFailed, match="It cannot work"):
+        start(client, server, integration, api, stream=True).result(60)
+
+    assert len(server.requests) == 1
+
+
+@each_integration
+def test_an_error_in_place_of_a_whole_answer_is_retried(
+    client: Client, server: BrokenProvider, integration: str
+) -> None:
+    server.refusals = [(200, {}, {"code": 502, "message": "The upstream server has failed."})]
+
+    assert start(client, server, integration, "chat", stream=False).result(60) == "Done."
+
+
+@each_combination
+def test_each_kind_of_delay_is_waited_for_without_an_attempt(
+    client: Client, server: BrokenProvider, integration: str, api: str
+) -> None:
+    header = {"retry-after": "0.01"}
+    server.refusals = [
+        (402, header, {"code": 402, "message": "Too many requests are running."}),
+        (503, header, {"code": 503, "message": "The model is loading."}),
+        (429, {}, {"code": 429, "message": "Please try again in 10ms."}),
+    ]
+
+    handle = start(client, server, integration, api, stream=False, max_attempts=1)
+
+    assert handle.result(60) == "Done."
+
+
+@pytest.mark.parametrize(
+    ("integration", "api"), [one for one in tidy.COMBINATIONS if one[1] in {"anthropic", "chat"}]
+)
+def test_a_rate_limit_inside_a_stream_is_waited_for(
+    client: Client, server: BrokenProvider, integration: str, api: str
+) -> None:
+    error = {"type": "rate_limit_error", "message": "Please try again in 10ms."}
+    server.answers = [Answer("Half", error=error)]
+
+    handle = start(client, server, integration, api, stream=True, max_attempts=1)
+
+    assert handle.result(60) == "Done."
+
+
+@each_integration
+@pytest.mark.parametrize(("delay", "free_waits"), [("0.001", FREE_WAITS_MAX), ("86400", 0)])
+def test_a_request_that_is_always_told_to_wait_ends(
+    client: Client, server: BrokenProvider, integration: str, delay: str, free_waits: int
+) -> None:
+    """Azure and Gemini answer like this if a request is larger than their limit."""
+    server.refusals = [(429, {"retry-after": delay}, {"message": "Over the limit."})] * 50
+
+    with pytest.raises(TaskFailed, match="Over the limit"):
+        start(client, server, integration, "chat", stream=False).result(60)
+
+    assert len(server.requests) == free_waits + 2
+
+
+@each_integration
+@pytest.mark.parametrize("delays", [["3600"], ["0.2", "119.9"]], ids=["at once", "in all"])
+def test_one_request_pauses_its_limit_for_two_minutes_at_most(
+    client: Client, server: BrokenProvider, integration: str, delays: list[str]
+) -> None:
+    """It then waits alone, since it may be too large for the provider's limit."""
+    client.limits.set("model", concurrency=5)
+    server.refusals = [(429, {"retry-after": delay}, {"message": "Wait."}) for delay in delays]
+    args = {"integration": integration, "api": "chat", "url": server.url, "stream": False}
+    first = client.tasks.enqueue("tidy", args | {"limit": "model"})
+    wait_until(lambda: not server.refusals and not client.limits.get("model").running)
+
+    assert client.tasks.enqueue("tidy", args | {"limit": "model"}).result(60) == "Done."
+    assert len(server.requests) == len(delays) + 1
+    client.tasks.cancel(first.id)
 
 
 class BlockedPrompt(Answer):

@@ -16,7 +16,7 @@ from benchmarks.provider import HttpRefusal, LocalProvider, script
 from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay.order import outcome_order
+from coordq.work.replay.order import outcome_order
 from coordq.work.tasks.model import format_state
 from tests.integrations.frameworks.application import new_client
 from tests.waiting import wait_until

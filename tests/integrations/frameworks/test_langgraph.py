@@ -27,7 +27,7 @@ from benchmarks.provider import LocalProvider
 from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
-from coordq.work.handlers.replay.inspection.threads import error_handled_by
+from coordq.work.replay.inspection.threads import error_handled_by
 from tests.fixtures.commands import Shell
 from tests.integrations.any_agent.support import shown_text
 from tests.waiting import wait_until
@@ -296,6 +296,52 @@ def test_changes_in_place_take_effect_once(scene: Scene) -> None:
     assert [(one.name, one.text) for one in state["messages"]] == [("ann", "hi"), (None, "signed")]
     assert accounts[-1] == Account(accounts[0].visits, 8)
     assert scene.effects == ["visit"] * 8
+
+
+def test_threads_restore_changes_in_their_order(
+    scene: Scene, request: pytest.FixtureRequest
+) -> None:
+    """A thread that has got its node's record may be overtaken before it applies the changes."""
+    accounts: list[Account] = []
+    first_is_stored = threading.Event()
+    was_overtaken = threading.Event()
+    first_caller = threading.Lock()
+
+    def hold_back_first_thread(frame: Any, event: str, _: object) -> None:
+        if len(accounts) > 1 and frame.f_code.co_qualname == "ToolChanges.apply":
+            if event == "call" and first_caller.acquire(blocking=False):
+                was_overtaken.wait(0.5)  # It ends at once unless the others wait for this thread.
+            elif event == "return":
+                was_overtaken.set()
+
+    def new_options() -> dict[str, Any]:
+        accounts.append(Account())
+        threads = 2 if len(accounts) == 1 else 3
+        return {"context": accounts[-1], "config": {"max_concurrency": threads}}
+
+    def visit(sent: Any, runtime: Runtime[Account]) -> None:
+        if sent["name"] == "b":
+            assert first_is_stored.wait(60)
+        else:
+            runtime.context.visits.append(sent["name"])
+            runtime.context.count += 1
+        if sent["name"] == "c":  # It has got the thread of "a".
+            first_is_stored.set()
+
+    def fan_out(_: State) -> list[Send]:
+        return [Send("visit", {"name": name}) for name in "abc"]
+
+    graph: Any = StateGraph(State)
+    graph.add_node("visit", visit).add_node(confirm)
+    graph.add_conditional_edges(START, fan_out).add_edge("visit", "confirm")
+    scene.options = new_options
+    threading.setprofile(hold_back_first_thread)
+    request.addfinalizer(lambda: threading.setprofile(None))
+
+    scene.run(graph.compile())
+
+    assert len(accounts) > 1
+    assert accounts[-1] == Account(["a", "c"], 2)
 
 
 class Form(BaseModel):
@@ -780,7 +826,7 @@ def test_the_output_of_a_later_try_stays_after_a_replay(scene: Scene) -> None:
 
 @only("awaiting", "on_own_loop")
 @pytest.mark.parametrize("form", ["abatch", "gather", "threads", "subgraphs", "streams"])
-def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str) -> None:  # noqa: C901 - one for each form
+def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str) -> None:
     """After the approval they start in the opposite order, and one prompt occurs twice."""
     chain = ChatPromptTemplate.from_template("{topic}") | Writer() | StrOutputParser()
 
@@ -899,6 +945,50 @@ def test_a_node_may_use_a_tools_result_that_cannot_be_stored(scene: Scene) -> No
 
     assert scene.run(sequence(check))["log"] == [False]
     assert scene.effects == ["connect"]
+
+
+@pytest.mark.parametrize("tool_is_made_in", ["handler", "node", "subgraph"])
+def test_a_skipped_node_restores_the_closure_of_its_tool(
+    scene: Scene, tool_is_made_in: str
+) -> None:
+    collections: list[list[str]] = []
+
+    def build() -> Any:
+        sources: list[str] = []
+
+        def new_tool() -> Any:
+            calls = 0
+
+            @tool
+            def search(topic: str) -> str:
+                """Collects a source."""
+                nonlocal calls
+                note("search")
+                calls += 1
+                sources.append(topic)
+                return "found"
+
+            return search
+
+        search = None if tool_is_made_in == "node" else new_tool()
+
+        def research(state: State) -> Any:
+            note("node")
+            return {"log": (search or new_tool()).batch([{"topic": "a"}, {"topic": "b"}])}
+
+        def delegate(state: State) -> Any:
+            return sequence(research).invoke(state)
+
+        def report(_: State) -> Any:
+            collections.append(sorted(sources))
+            return {"data": {"seen": [object()]}}  # It cannot be stored, so the node runs again.
+
+        return sequence(delegate if tool_is_made_in == "subgraph" else research, report)
+
+    scene.run(build)
+
+    assert collections == [["a", "b"], ["a", "b"]]
+    assert scene.effects == ["node", "search", "search"]
 
 
 async def test_a_restarted_node_keeps_its_draft_with_a_fake_context(client: Client) -> None:

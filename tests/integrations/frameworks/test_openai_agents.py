@@ -149,6 +149,21 @@ def test_on_handoff_runs_once_and_keeps_its_changes(client: Client, beside: list
     assert effects.count("number") == 1
 
 
+def test_on_handoff_keeps_its_changes_to_a_closure(client: Client) -> None:
+    async def handler() -> Any:
+        transfers: list[str] = []
+        billing = new_agent(name="billing")
+        handoff = agents.handoff(billing, on_handoff=lambda _: transfers.append("billing"))
+        await runner.run(new_agent(handoffs=[handoff]), script([TRANSFER]), context=Cart())
+        await coordq.current_context().wait_approval("continue")
+        return transfers
+
+    handle = start(client, handler)
+    approve(client, handle)
+
+    assert result_of(handle) == ["billing"]
+
+
 def test_an_on_handoff_that_fails_is_retried(client: Client, provider: LocalProvider) -> None:
     """The retry of its step passes through the SDK, which must not take it for an error."""
 

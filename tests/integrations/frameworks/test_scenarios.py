@@ -146,7 +146,7 @@ with_adapters = pytest.mark.parametrize(
 
 @with_adapters
 @pytest.mark.usefixtures("worker")
-def test_a_replay_restores_what_tools_have_changed_in_their_context(runs: AgentRuns) -> None:
+def test_a_replay_restores_what_tools_have_changed_in_their_objects(runs: AgentRuns) -> None:
     """The throttled attempt has changed it too, which must not count."""
     (runs.folder / "throttle 2").touch()
 
@@ -154,6 +154,7 @@ def test_a_replay_restores_what_tools_have_changed_in_their_context(runs: AgentR
 
     notes = (runs.folder / "notes").read_text()
     assert notes == "[Find(n=1), Find(n=2)] notes.last=2 notes.searching=0"
+    assert (runs.folder / "searched").read_text() == "[1, 2]"
     assert runs.effects() == ["search 1", "search 2", "search 2"]
 
 
@@ -170,6 +171,7 @@ def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(
 
     notes = (runs.folder / "notes").read_text()
     assert notes == "[Find(n=2), Find(n=1), Find(n=3)] notes.last=3 notes.searching=0"
+    assert (runs.folder / "searched").read_text() == "[2, 1, 3]"
     assert runs.effects() == ["search 1", "search 2", "search 3", "search 3"]
     assert "may have changed" not in caplog.text
 
@@ -295,7 +297,7 @@ def test_a_rate_limit_uses_up_no_attempt(runs: AgentRuns) -> None:
 @pytest.mark.usefixtures("worker")
 @pytest.mark.parametrize(
     ("status", "code", "requests"),
-    [(400, "bad_prompt", 1), (429, "insufficient_quota", 1), (503, "overloaded", 3)],
+    [(400, "bad_prompt", 1), (429, "insufficient_quota", 1), (500, "overloaded", 3)],
 )
 def test_only_an_error_that_may_pass_is_retried(
     runs: AgentRuns, status: int, code: str, requests: int
@@ -396,14 +398,14 @@ def test_agents_with_a_limit_stay_under_the_quota_of_their_provider(runs: AgentR
 
 @pytest.mark.usefixtures("worker")
 def test_a_429_holds_back_the_other_agents_of_its_limit(runs: AgentRuns) -> None:
-    """They give up their slots meanwhile, although they are deep inside their framework."""
+    """They wait in line, although they are deep inside their framework."""
     runs.client.limits.set("model", concurrency=5)
-    runs.provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "3600"})]
-    first = runs.start(limit="model")
-    wait_until(lambda: first.describe().state == "scheduled")
+    runs.provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "120"})]
+    runs.start(limit="model")
+    wait_until(lambda: runs.client.limits.get("model").paused_ms)
 
     second = runs.start([search(1)], limit="model", max_attempts=1)
-    wait_until(lambda: second.describe().state not in {"ready", "running"})
+    wait_until(lambda: runs.client.limits.get("model").waiting)
 
     assert not runs.provider.calls
     runs.client.limits.resume("model")

@@ -21,7 +21,7 @@ from coordq.engine import keys
 from coordq.errors import InvalidOption
 from coordq.integrations.any_agent import durable_tool
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.tasks.journal._sync.api import get_entries
+from coordq.work.journal._sync.api import get_entries
 from dashboard import sample
 
 pytest.importorskip("openai")

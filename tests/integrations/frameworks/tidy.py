@@ -57,17 +57,19 @@ def _langchain_agent(api: str, url: str, **options: Any) -> Any:
     return create_agent(init_chat_model(name, **settings, **options), [delete])
 
 
-def block(api: str, url: str, *, stream: bool) -> str:
+def block(api: str, url: str, limits: list[str], *, stream: bool) -> str:
     """LangChain without its adapter stands for any framework that completes half a JSON text."""
-    with durable_models():
+    with durable_models(limits=limits):
         graph = _langchain_agent(api, url, streaming=stream, max_retries=1)
         return str(graph.invoke({"messages": [PROMPT]})["messages"][-1].text)
 
 
-def langchain(api: str, url: str, *, stream: bool) -> str:
+def langchain(api: str, url: str, limits: list[str], *, stream: bool) -> str:
     from coordq.integrations.langchain import run_agent
 
-    state = run_agent(_langchain_agent(api, url), {"messages": [PROMPT]}, emit=stream)
+    state = run_agent(
+        _langchain_agent(api, url), {"messages": [PROMPT]}, emit=stream, limits=limits
+    )
     return str(state["messages"][-1].text)
 
 
@@ -93,18 +95,18 @@ def _pydantic_ai_model(api: str, url: str) -> Any:
     return kind("m", provider=OpenAIProvider(openai_client=_openai_client(url)))
 
 
-def pydantic_ai(api: str, url: str, *, stream: bool) -> str:
+def pydantic_ai(api: str, url: str, limits: list[str], *, stream: bool) -> str:
     from pydantic_ai import Agent
 
     from coordq.integrations.pydantic_ai import CoordqDurability
 
     model = _pydantic_ai_model(api, url)
-    durability = CoordqDurability(emit=stream)
+    durability = CoordqDurability(emit=stream, limits=limits)
     tidier = Agent(model, name="tidier", tools=[delete], capabilities=[durability])
     return asyncio.run(tidier.run(PROMPT, model_settings={"extra_headers": HEADERS})).output
 
 
-def openai_agents(api: str, url: str, *, stream: bool) -> str:
+def openai_agents(api: str, url: str, limits: list[str], *, stream: bool) -> str:
     import agents
 
     from coordq.integrations.openai_agents import DurableAgent, DurableRunner
@@ -116,11 +118,13 @@ def openai_agents(api: str, url: str, *, stream: bool) -> str:
     tidier = DurableAgent[None]("tidier", model=model, tools=[tool])
     settings = agents.ModelSettings(max_tokens=10)
     config = agents.RunConfig(tracing_disabled=True, model_settings=settings)
-    result = asyncio.run(DurableRunner(emit=stream).run(tidier, PROMPT, run_config=config))
+    result = asyncio.run(
+        DurableRunner(emit=stream, limits=limits).run(tidier, PROMPT, run_config=config)
+    )
     return str(result.final_output)
 
 
 @agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
-def tidy(integration: str, api: str, url: str, *, stream: bool) -> str:
+def tidy(integration: str, api: str, url: str, *, stream: bool, limit: str = "") -> str:
     run = {one.__name__: one for one in (block, langchain, pydantic_ai, openai_agents)}[integration]
-    return run(api, f"{url}/{api}", stream=stream).strip()
+    return run(api, f"{url}/{api}", [limit] if limit else [], stream=stream).strip()

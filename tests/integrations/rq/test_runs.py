@@ -31,8 +31,6 @@ from tests.integrations.rq.stepped_worker import SteppedWorker
 from tests.integrations.rq.support import callbacks, failure_of, runs, task_id
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-
 needs_rq_3 = pytest.mark.skipif(rq.__version__.startswith("2."), reason="rq 2 has no rate limits")
 
 Stepped = Callable[..., SteppedWorker]

@@ -15,6 +15,7 @@ from a2a.client import Client, ClientConfig, create_client
 from a2a.helpers import get_message_text, new_data_part, new_text_part
 from a2a.types import Message, SendMessageRequest, StreamResponse, Task, TaskState, TaskStatus
 
+from coordq.base import settings
 from tests.servers import dying_with_parent
 
 CALLERS = {"ada": "ada write", "bob": "bob write", "ada-reads": "ada read"}
@@ -27,10 +28,11 @@ def token(caller: str) -> str:
 
 @contextmanager
 def server(url: str, *options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Runs `coordq a2a`, and yields the process and its URL."""
+    """Runs `coordq a2a`, and yields the process and its URL. It accepts the token of "anybody"."""
     words = ("-m", "coordq", "a2a", "--url", url, "--port", "0", "--json", *options)
     command = dying_with_parent(sys.executable, *words)
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    env = settings.environment(COORDQ_TOKEN=token("anybody"))
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
         try:
             assert process.stdout
             yield process, json.loads(process.stdout.readline())["url"]

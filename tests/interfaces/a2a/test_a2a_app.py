@@ -335,3 +335,13 @@ async def test_a_damaged_key_harms_only_its_own_message(url: str, client: coordq
             assert "unrecognized-data" in str(answer), value
             await result(http, sending())
             assert (await result(http, rpc("ListTasks", pageSize=1)))["totalSize"] == number + 2
+
+
+async def test_a_malformed_request_logs_no_traceback(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with served(url) as http:
+        for body in ({"id": 1}, rpc("GetTask", id=[]), rpc("tasks/get", id=[])):
+            assert "error" in (await http.post(AGENT, json=body)).json()
+
+    assert "Traceback" not in caplog.text

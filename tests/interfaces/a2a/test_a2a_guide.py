@@ -25,12 +25,15 @@ def test_the_programs_of_the_guide_work_together(
     client: coordq.Client,
     tmp_path: Path,
     new_thread_worker: NewThreadWorker,
+    *,
     capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The SDK's client calls the agent."""
     pytest.importorskip("a2a")
-    from tests.interfaces.a2a.a2a_setup import server
+    from tests.interfaces.a2a.a2a_setup import server, token
 
+    monkeypatch.setenv("COORDQ_TOKEN", token("anybody"))
     with server(url) as (_, root):
         program = (EXAMPLES / "a2a_send.py").read_text().replace("http://127.0.0.1:8074", root)
         (tmp_path / "send.py").write_text(program)

@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("a2a")
 
 import httpx
-from a2a.client import create_client
+from a2a.client import ClientConfig, create_client
 from a2a.helpers import get_artifact_text
 from a2a.types import (
     CancelTaskRequest,
@@ -317,7 +317,8 @@ async def test_a_request_that_waits_is_told_when_the_server_stops(redis_url: str
     body = {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}
     with coordq.connect(url) as client, server(url) as (process, root):
         client.agents.register("idle")
-        async with httpx.AsyncClient(headers={"A2A-Version": "1.0"}, timeout=60) as http:
+        headers = {"A2A-Version": "1.0", "Authorization": f"Bearer {token('anybody')}"}
+        async with httpx.AsyncClient(headers=headers, timeout=60) as http:
             waiting = asyncio.ensure_future(http.post(f"{root}/agents/idle", json=body))
             assert await asyncio.to_thread(client.tasks.claim, me="idle", wait=60)
             process.terminate()
@@ -347,7 +348,9 @@ async def test_output_is_streamed_and_replaced_after_a_retry(fleet: Fleet) -> No
 async def test_a_client_with_default_timeouts_waits_for_a_slow_task(fleet: Fleet) -> None:
     """It gives up after five seconds of silence, and one call of a model often takes longer."""
     with server(fleet.redis) as (_, root):
-        async with await create_client(f"{root}/agents/helper/") as agent:
+        http = httpx.AsyncClient(headers={"Authorization": f"Bearer {token('anybody')}"})
+        config = ClientConfig(httpx_client=http)
+        async with http, await create_client(f"{root}/agents/helper/", config) as agent:
             asyncio.get_running_loop().call_later(8, GATES["essay"].set)
 
             assert "essay done" in str(await events(agent, request("essay", skill="slow")))

@@ -9,8 +9,8 @@ from typing import Any
 from coordq import Client, errors
 from coordq.interfaces.a2a import model
 from coordq.interfaces.a2a.output import SETTLE_S, _OutputArtifact, _wait_before
+from coordq.work.journal.output.model import OUTPUT_MAX, OutputItem
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.output.model import OUTPUT_MAX, OutputItem
 
 INPUT = {"kind": "signal", "name": "a2a.input", "key": "a2a.input#1"}
 APPROVAL = {"kind": "approval", "key": "send"}

@@ -17,6 +17,7 @@ from coordq import Client
 from coordq.errors import RedisFull
 from coordq.interfaces.dashboard import app
 from coordq.interfaces.dashboard.cache import ReadCache
+from coordq.interfaces.dashboard.pages.selection import ask_about
 from tests.fixtures.commands import Shell, end
 from tests.fixtures.processes import NewWorker
 from tests.interfaces.dashboard.test_dashboard_decisions import Site
@@ -152,7 +153,9 @@ def test_a_failed_message_is_requeued_once(client: Client) -> None:
     site = Site(client)
     assert "orders.created for keeper no use" in read(client, "/dead-letters/messages")
     assert site.do("delete-messages", group="other") == "Deleted 0 messages."
-    assert site.do("delete-messages", until="1h") == "Deleted 0 messages."
+    nothing = ask_about("Delete", "message", [], "").params
+    assert site.do("delete-messages", **nothing) == "Deleted 0 messages."
+    assert site.do("requeue-messages", **nothing) == "Requeued 0 messages."
     assert site.ask("requeue-messages").startswith("Requeue 1 message?")
 
     assert site.do("requeue-messages", group="keeper") == "Requeued 1 message."

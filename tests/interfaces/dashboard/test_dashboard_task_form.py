@@ -20,7 +20,7 @@ from coordq import Agent, Client
 from coordq.base.masking import MASK
 from coordq.testing import run_burst
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.values.ambiguous_values import HEADER as OTHER_READINGS
+from coordq.work.values.ambiguous_values import HEADER as OTHER_READINGS
 from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess

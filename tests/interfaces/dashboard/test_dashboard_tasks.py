@@ -13,8 +13,8 @@ from coordq import Client
 from coordq.testing import run_burst
 from tests.fixtures.commands import end, failure
 from tests.interfaces.dashboard.browsing import Tab, expect
-from tests.work.handlers.deploys.refunds import PROBLEM, held_refund
 from tests.work.manual_worker import claim_task, finish_task
+from tests.work.replay.deploys.refunds import PROBLEM, held_refund
 
 pytestmark = pytest.mark.integration
 

@@ -92,7 +92,7 @@ async def mounted(url: str) -> AsyncIterator[tuple[httpx.AsyncClient, coordq.Asy
 
 @asynccontextmanager
 async def served(url: str) -> AsyncIterator[tuple[httpx.AsyncClient, coordq.AsyncClient]]:
-    """Like `mounted` for quick tests, which have no Starlette to find the endpoint of a path."""
+    """Like `mounted` for quick tests, which have no FastAPI to find the endpoint of a path."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         for method, path, operation in endpoints.ROUTES:
@@ -136,11 +136,18 @@ def read_events(lines: Iterator[str]) -> Iterator[tuple[str, Any, str]]:
 @contextmanager
 def serving(url: str, *words: str) -> Iterator[str]:
     """Runs a command of coordq on a free port, and yields the URL that it prints."""
+    with announcement(url, *words) as printed:
+        yield printed["url"]
+
+
+@contextmanager
+def announcement(url: str, *words: str) -> Iterator[dict[str, str]]:
+    """Runs a command of coordq on a free port, and yields all that it prints."""
     options = ("--url", url, "--port", "0", "--json")
     command = dying_with_parent(sys.executable, "-m", "coordq", *words, *options)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout
-            yield json.loads(process.stdout.readline())["url"]
+            yield json.loads(process.stdout.readline())
         finally:
             process.terminate()

@@ -11,7 +11,7 @@ import pytest
 
 import coordq
 from coordq.testing import InProcessWorker
-from tests.interfaces.http.api_setup import agent, serving
+from tests.interfaces.http.api_setup import agent, announcement, bearer
 
 pytestmark = pytest.mark.long
 CHECKS = (
@@ -29,8 +29,10 @@ def test_no_request_causes_a_server_error(
 ) -> None:
     """Random ids end at the 404, so a second run has that of a task."""
     schemathesis = pytest.importorskip("schemathesis")
-    with InProcessWorker(client, agent), serving(url, "api") as root:
-        schemathesis.openapi.from_dict(httpx.get(f"{root}/openapi.json").json()).validate()
+    with InProcessWorker(client, agent), announcement(url, "api") as printed:
+        root, login = printed["url"], bearer(printed["token"])
+        document = httpx.get(f"{root}/openapi.json", headers=login).json()
+        schemathesis.openapi.from_dict(document).validate()
         # A task with a random delay would hold its request for minutes, and its stream for ever.
         settings = '[parameters]\n"query.wait" = 0.01\n'
         command = [
@@ -39,6 +41,7 @@ def test_no_request_causes_a_server_error(
             f"{root}/openapi.json",
         ]
         command += ["--checks", ",".join(CHECKS), "--phases", "coverage,fuzzing", "-n", "60"]
+        command += ["--header", f"Authorization: Bearer {printed['token']}"]
         if has_real_id:
             task_id = client.tasks.enqueue("add", {"a": 1}).id
             settings += f'"path.id" = "{task_id}"\n'

@@ -16,13 +16,13 @@ from coordq.testing import InProcessWorker, run_burst
 from tests.interfaces.http.api_setup import (
     CALLERS,
     agent,
+    announcement,
     bearer,
     client_for,
     mounted,
     problem,
     read_events,
     served,
-    serving,
 )
 from tests.pages import DOCS
 
@@ -257,11 +257,20 @@ async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatc
         assert (await http.get("https://example.com/queue/openapi.json")).is_success
 
 
-def test_a_server_without_tokens_refuses_what_a_proxy_forwards(url: str) -> None:
-    """By default nginx sends the server's own address as Host, so that check would pass."""
-    with serving(url, "api") as address, httpx.Client(base_url=address, trust_env=False) as http:
-        local = http.get("/openapi.json", timeout=60)
-        forwarded = http.get("/openapi.json", headers={"X-Forwarded-For": "192.0.2.1"}, timeout=60)
+@pytest.mark.parametrize(
+    ("command", "path"), [("api", "/tasks/add"), ("a2a", "/agents/any"), ("mcp --http", "")]
+)
+def test_a_server_that_is_given_no_token_requires_the_one_that_it_prints(
+    url: str, command: str, path: str
+) -> None:
+    """Every user of the machine can reach its port."""
+    pytest.importorskip({"api": "uvicorn"}.get(command, command.partition(" ")[0]))
+    with announcement(url, *command.split()) as printed:
+        statuses = [
+            httpx.post(
+                printed["url"] + path, json={}, headers=login, trust_env=False, timeout=60
+            ).status_code
+            for login in ({}, bearer("x" * 48), bearer(printed["token"]))
+        ]
 
-    assert local.status_code == 200
-    assert problem(forwarded) == (403, "permission-denied")
+    assert [status == 401 for status in statuses] == [True, True, False]

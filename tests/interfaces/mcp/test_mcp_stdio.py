@@ -207,19 +207,32 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         assert (task.describe().attempt, task.describe().crashes) == (int(tool == "task_claim"), 0)
 
 
-@pytest.mark.long
-async def test_messages_are_acknowledged_only_after_they_were_returned(
-    client: Client, proxy: LossyProxy, namespace: str
-) -> None:
-    """A cancel or an error between an acknowledgement and the answer would lose them."""
-    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada") as call:
+async def test_messages_are_acknowledged_by_the_next_call(client: Client, url: str) -> None:
+    """A client that exits right after reading may never have seen the answer."""
+    async with over_stdio(url, "--me=ada") as call:
         await call("agent_register")
-        client.bus.publish("@ada", "only once")
-        acknowledge = b"$1\r\na\r\n$4\r\n@ada"
-        proxy.drop_request(acknowledge, times=10_000)
+        client.bus.publish("@ada", "stop")
+        assert "stop" in str(await call("message_read", wait=50))
 
-        assert "only once" in str(await call("message_read", wait=50))
-        await asyncio.to_thread(proxy.wait_dropped)
+    async with over_stdio(url, "--me=ada") as call:
+        assert (await call("agent_register"))["unread_messages"] == 1
+        assert "stop" in str(await call("message_read", wait=50))
+        assert "unread_messages" not in await call("agent_list")
+        assert client.bus.channel("@ada").entries == 0
+
+
+async def test_parallel_reads_return_each_message_once(client: Client, url: str) -> None:
+    """Models often make several tool calls at the same time."""
+    async with over_stdio(url, "--me=ada") as call:
+        await call("agent_register")
+        for number in range(12):
+            client.bus.publish("@ada", number)
+        read = []
+        while len(read) < 12:
+            answers = await asyncio.gather(*(call("message_read", limit=2) for _ in range(2)))
+            read += [message["body"] for answer in answers for message in answer["messages"]]
+
+        assert sorted(read) == list(range(12))
 
 
 @pytest.mark.long

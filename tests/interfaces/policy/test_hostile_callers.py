@@ -14,7 +14,7 @@ import coordq
 from coordq.base.wording import closest
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.values.payload import why_not_json
+from coordq.work.values.payload import why_not_json
 from tests.coordination.memory.work_history_support import record_all
 from tests.waiting import wait_until
 from workers.shell import shell_agent

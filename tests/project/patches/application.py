@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import multiprocessing
+import sqlite3  # noqa: F401 - it is patched only once it is imported
 import subprocess
 import threading
 import time
@@ -73,6 +74,15 @@ async def use_integrations() -> None:
         pass
     graph = StateGraph(MessagesState).add_node("idle", lambda _: {}).add_edge(START, "idle")
     await arun_agent(graph.compile(), {"messages": []})
+
+
+@agent.task(max_attempts=1)
+def replayed(ctx: coordq.SyncContext) -> None:
+    import smtplib  # noqa: F401 - it is patched only once it is imported
+
+    import httpx  # noqa: F401
+
+    ctx.sleep(0.01)
 
 
 @agent.task(max_attempts=1)

@@ -120,6 +120,17 @@ def test_the_integrations_replace_the_listed_functions_and_no_others(
     assert replaced - listed_under("Replaced functions") == listed_under("Agent frameworks")
 
 
+def test_a_replay_replaces_the_listed_functions_of_clients(
+    worker: DescribedWorker, client: coordq.Client
+) -> None:
+    with worker:
+        replaced = worker.replaced_after(client, "replayed")
+
+    section = read_page("concepts/patches").split("# Once a process replays a task\n")[1]
+    names = re.findall(r"`((?:http|httpx|smtplib)\.[\w.]+)`", section.split("\n#")[0])
+    assert replaced - listed_under("Replaced functions") == set(map(defining_name, names))
+
+
 def test_patches_that_the_page_does_not_name_are_found(
     worker: DescribedWorker, client: coordq.Client
 ) -> None:

@@ -7,12 +7,9 @@ may have a fault.
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
-
-import pytest
 
 from coordq.testing import Rehearsal, rehearse
 
@@ -27,10 +24,6 @@ def post(path):
     urllib.request.urlopen(f"{SERVICE}/{path}", b"{}").close()
 """
 POST_LINE = len(HEADER.splitlines())
-
-needs_state_check = pytest.mark.skipif(
-    sys.version_info < (3, 12), reason="the check of the state needs Python 3.12"
-)
 
 
 def write_application(source: str) -> None:

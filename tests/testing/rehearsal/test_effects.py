@@ -43,8 +43,6 @@ def test_effects_of_the_standard_library_and_httpx(received: list[str]) -> None:
             await (await asyncio.create_subprocess_exec("touch", "x")).wait()  # fault: 'touch'
             with open("ledger.csv", "a") as ledger:  # fault: appends to ledger.csv
                 ledger.write("sale")
-            await ctx.client.tasks.enqueue("other")  # fault: enqueues the task 'other'
-            await ctx.client.tasks.enqueue_many([("other", {})])  # fault: enqueues tasks
             await ctx.checkpoint(1)
             return await ctx.step("answer", lambda: 42)
     """)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.testing.rehearsal.applications import rehearse_source
@@ -47,6 +49,32 @@ def test_files_that_steps_leave_behind() -> None:
             with ctx.workspace() as folder:
                 ctx.step("keep", lambda: (folder / "kept").write_text("kept"))
                 ctx.step("shell", lambda: subprocess.call(["touch", "made"], cwd=folder))
+    """)
+
+
+def test_commands_on_uvloop_and_the_folders_that_a_worker_skips() -> None:
+    """An application may choose uvloop for its process."""
+    pytest.importorskip("uvloop")
+    rehearse_source("""
+        import asyncio, uvloop
+        asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+
+        async def shell():
+            process = await asyncio.create_subprocess_shell("touch a")  # fault: writes a in
+            await process.wait()
+
+        async def program():
+            process = await asyncio.create_subprocess_exec("touch", "b")  # fault: writes b in
+            await process.wait()
+
+        def install():
+            files = "env/pyvenv.cfg env/python node_modules/a notes.db-wal"
+            subprocess.run(f"mkdir env node_modules; touch {files}", shell=True)
+
+        @agent.task
+        async def main(ctx: coordq.Context):
+            for step in (shell, program, install):
+                await ctx.step(step.__name__, step)
     """)
 
 
@@ -114,3 +142,20 @@ def test_each_task_is_replayed_in_a_new_process() -> None:
 
     assert report.unfinished == ""
     assert [note.kind for note in report.notes] == ["replay"]
+
+
+def test_a_file_that_the_handler_reads_first_and_writes_last_is_named() -> None:
+    """The advice about the time and random values would not help."""
+    Path("settings.txt").write_text("unchanged")
+    report = rehearse_source("""
+        @agent.task
+        def main(ctx: coordq.SyncContext):
+            Path("settings.txt").read_text()
+            notes = Path("notes.txt")
+            earlier = notes.read_text() if notes.exists() else ""  # fault: reads notes.txt, which
+            text = earlier + ctx.step("write", lambda: "more")
+            notes.write_text(text)
+            return text
+    """)
+
+    assert "random" not in str(report)

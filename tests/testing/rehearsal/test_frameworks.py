@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from benchmarks.provider import LocalProvider, script
@@ -21,7 +19,7 @@ def open_project(name: str) -> str:
 
 def save(text: str) -> str:
     """Saves a text."""
-    path = Path(session["project"])  LOST_STATE
+    path = Path(session["project"])  # fault: the step 'open_project' changed
     path.write_text(text)  # fault: writes site in the step 'save'
     return "saved"
 
@@ -31,9 +29,7 @@ def notify(text: str) -> str:
     return "sent"
 
 TOOLS = [open_project, save, notify]
-'''.replace(
-    "LOST_STATE", "# fault: the step 'open_project' changed" if sys.version_info >= (3, 12) else ""
-)
+'''
 AGENTS = {
     "pydantic_ai": """
 import pydantic_ai
@@ -175,10 +171,9 @@ def test_the_nodes_of_a_graph(provider: LocalProvider, received: list[str]) -> N
 def test_deps_that_the_adapter_restores(provider: LocalProvider) -> None:
     """Only the attribute that cannot be stored is lost. The worker's warning is a note."""
     pytest.importorskip("pydantic_ai")
-    lost = "# fault: last_rows" if sys.version_info >= (3, 12) else ""
 
     report = rehearse_source(
-        f"""
+        """
         import pydantic_ai
         from dataclasses import dataclass, field
         from coordq.integrations.pydantic_ai import CoordqDurability
@@ -206,7 +201,7 @@ def test_deps_that_the_adapter_restores(provider: LocalProvider) -> None:
         @clerk.tool
         def export(run: pydantic_ai.RunContext[Deps]) -> str:
             count = len(run.deps.queries)
-            return str((count, len(run.deps.database.last_rows.rows)))  {lost}
+            return str((count, len(run.deps.database.last_rows.rows)))  # fault: last_rows
 
         @agent.task
         async def main(prompt: str):

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from coordq.testing import Rehearsal
-from tests.testing.rehearsal.applications import needs_state_check, rehearse_source
+from tests.testing.rehearsal.applications import rehearse_source
 
 pytestmark = pytest.mark.integration
 
@@ -17,7 +15,6 @@ def state_findings(report: Rehearsal) -> list[str]:
     return [one.message for one in (*report.faults, *report.notes) if one.kind == "state"]
 
 
-@needs_state_check
 def test_each_kind_of_lost_state() -> None:
     """The readers are later steps, which no replay of a finished task would run."""
     rehearse_source("""
@@ -75,7 +72,6 @@ def test_each_kind_of_lost_state() -> None:
     """)
 
 
-@needs_state_check
 def test_variables_of_an_interpreter() -> None:
     """Each kind of call has its own line here, so that the wrong one stands out."""
     rehearse_source("""
@@ -95,7 +91,6 @@ def test_variables_of_an_interpreter() -> None:
     """)
 
 
-@needs_state_check
 def test_state_that_is_read_after_a_wait() -> None:
     """The second run has a new object, which lacks the change already."""
     rehearse_source("""
@@ -118,7 +113,6 @@ def test_state_that_is_read_after_a_wait() -> None:
     """)
 
 
-@needs_state_check
 def test_caches_lazy_clients_and_counters_are_not_reported() -> None:
     """A new process fills each of them again, or nothing depends on them."""
     report = rehearse_source("""
@@ -191,9 +185,11 @@ def test_caches_lazy_clients_and_counters_are_not_reported() -> None:
     assert state_findings(report) == []
 
 
-def test_a_step_that_leaves_a_process_running() -> None:
+@pytest.mark.parametrize("platform", ["pass", "del os.waitid"])
+def test_a_step_that_leaves_a_process_running(platform: str) -> None:
     """A later step might need that server, which a crash takes away."""
-    rehearse_source("""
+    rehearse_source(f"""
+        {platform}
         servers = []
 
         def serve():
@@ -207,11 +203,8 @@ def test_a_step_that_leaves_a_process_running() -> None:
 
 
 def test_a_step_that_changes_the_working_directory() -> None:
-    """That is also found on Python 3.11, and the report says what is left out."""
-    report = rehearse_source("""
+    rehearse_source("""
         @agent.task
         def main(ctx: coordq.SyncContext):
             ctx.step("enter", lambda: os.chdir("/"))  # fault: changes the working directory
     """)
-
-    assert ("needs Python 3.12" in str(report)) == (sys.version_info < (3, 12))

@@ -50,7 +50,7 @@ class Shop:
         self._numbers = count()
         self.agent = self._make_agent()
 
-    def _make_agent(self) -> Agent:  # noqa: C901 - each task counts as a branch
+    def _make_agent(self) -> Agent:
         agent = Agent("shop")
 
         @agent.task(queue=QUEUE)

@@ -94,6 +94,7 @@ def keeps_unique_keys_of_tenants_apart(shop: Shop, entrance: Entrance) -> None:
 
 def puts_the_tenant_into_keys_of_limits(shop: Shop, entrance: Entrance) -> None:
     """The declared limit is `chat:{tenant}:7`."""
+    shop.client.limits.set("chat", unlimited=True)
     tenants = ["acme", "globex"]
     callers = [[Call(shop.new_name(), {"tenant": tenant}, name="chat")] for tenant in tenants]
 
@@ -106,6 +107,7 @@ def puts_the_tenant_into_keys_of_limits(shop: Shop, entrance: Entrance) -> None:
 def cancels_no_task_of_another_tenant(shop: Shop, entrance: Entrance, on_conflict: str) -> None:
     """One tenant holds the only permit of a shared limit. The tasks of two others wait for it."""
     limit = shop.new_name()
+    shop.client.limits.set(limit, unlimited=True)
     callers = [[Call(shop.new_name(), {"limits": [limit], "tenant": t})] for t in ("b", "c")]
     senders = prepare(shop, entrance, callers)
     shop.client.queues.resume(QUEUE)

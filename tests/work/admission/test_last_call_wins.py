@@ -384,7 +384,7 @@ def test_a_requeue_of_all_dead_letters_runs_the_last_call(
     assert last.args == b'{"price":30}'
     fail(client, last)
     client.dead_letters.purge(everything=True)
-    assert not [key for key in shard.keys_of_shard() if "-call:" in key]
+    assert not [key for key in shard.keys_of_shard() if "-call:" in key and "newest" not in key]
 
 
 def test_a_task_that_waits_for_a_later_call_of_its_key_is_a_deadlock(client: Client) -> None:

@@ -10,7 +10,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, Flow, Reject
 from coordq.errors import Conflict, DuplicateTask, InvalidInput, InvalidOption, NotFound, QueueFull
 from coordq.testing import run_burst
-from coordq.work.handlers.spawn import keep_tasks
+from coordq.work.replay.spawn_calls import keep_tasks
 from coordq.work.tasks._sync.budgets import set_budget
 from coordq.work.tasks.dead_letters.calls import describe_kept
 from tests.fixtures.commands import Shell
@@ -299,6 +299,8 @@ def test_a_retried_node_says_what_becomes_of_its_ended_flow(
 
 def test_a_task_with_two_ordered_keys_is_not_retried(client: Client) -> None:
     """Its limits have become ordered since it failed, and the error says so."""
+    for name in "ab":
+        client.limits.set(name, unlimited=True)
     task_id = dead_letter(client, limits=["a", "b"])
     for name in "ab":
         client.limits.set(name, ordered=True)

@@ -65,6 +65,7 @@ def test_a_key_has_the_tenant_that_the_task_ends_up_with(
     client: Client, enqueue: Callable[[Client], str]
 ) -> None:
     """The handler reads the same tenant."""
+    client.limits.set("chat", unlimited=True)
     task_id = enqueue(client)
 
     run_burst(client, agent)
@@ -75,6 +76,7 @@ def test_a_key_has_the_tenant_that_the_task_ends_up_with(
 
 def test_a_map_over_a_result_in_an_included_flow_has_the_tenant(client: Client) -> None:
     """A worker creates its tasks from a spec that was written before the flow was included."""
+    client.limits.set("chat", unlimited=True)
     chats = Agent("chats")
 
     @chats.task
@@ -161,6 +163,7 @@ def test_a_handler_may_not_block_on_work_that_needs_its_tenants_permit(
     is_refused: bool,
 ) -> None:
     """The awaited work has inherited the tenant, so it would never start."""
+    client.limits.set("chat", unlimited=True)
     parents = Agent("parents")
 
     @parents.task

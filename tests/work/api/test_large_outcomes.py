@@ -12,9 +12,9 @@ import pytest
 from coordq import Client, Flow
 from coordq.errors import FlowFailed, TaskFailed, TaskNotFound
 from coordq.work.tasks.blobs._sync.api import load_value
-from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.stored_error import error_body
+from coordq.work.values.blob_reference import BlobReference
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, claim_tasks, fail, is_awaited, succeed
 from tests.work.shard_client import ShardClient

@@ -305,7 +305,7 @@ def test_ids_and_filters_are_not_combined(client: Client) -> None:
     assert client.dead_letters.count() == 1
 
 
-def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client) -> None:
+def test_cancelling_ready_tasks_includes_those_that_start_meanwhile(client: Client) -> None:
     """A worker claims the oldest ones after they were found, while the newest are cancelled."""
     ids = enqueue(client, 400)
     with ThreadPoolExecutor(1) as threads:
@@ -314,8 +314,8 @@ def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client)
             pass
         held = claim_tasks(client, want=400)
 
-    assert not any(client.tasks.get(one.id).cancel_requested for one in held)
-    assert cancelled.result() + len(held) == len(ids)
+    assert all(client.tasks.get(one.id).cancel_requested for one in held)
+    assert cancelled.result() == len(ids)
 
 
 def test_large_results_can_be_left_out(client: Client) -> None:

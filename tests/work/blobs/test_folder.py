@@ -19,7 +19,7 @@ from coordq.engine import keys
 from coordq.errors import PayloadTooLarge, TaskFailed
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.blobs._sync.api import check_size, load, sweep
-from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX, write_reference
+from coordq.work.values.blob_reference import INLINE_MAX, VALUE_MAX, write_reference
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
@@ -382,6 +382,17 @@ def test_values_are_deleted_after_their_task_and_not_before(client: Client, fold
 
     assert {file.stem for file in folder.iterdir()} == {kept.id, "notes"}
     assert kept.result(0) == LARGE
+
+
+def test_a_value_outlives_its_task_by_eight_days(client: Client, folder: Path) -> None:
+    """Last week's backup of Redis may still have the task."""
+    assert client.queues.blob_retention() == 8 * 86_400
+    expire(client, client.tasks.enqueue("echo", {"value": LARGE}).id)
+
+    sweep_later(client, days=7)
+    assert list(folder.iterdir())
+    sweep_later(client, days=9)
+    assert not list(folder.iterdir())
 
 
 def test_the_upload_of_a_refused_task_is_deleted_after_its_hold(

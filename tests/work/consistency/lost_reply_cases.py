@@ -9,8 +9,12 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.engine.data_loss import ClockStep, LossDetector
 from coordq.work.claims import calls as claim_calls
-from coordq.work.handlers.spawn import keep_tasks
+from coordq.work.journal.calls import append, read_page
+from coordq.work.journal.model import Entry, WriteLabel
+from coordq.work.journal.resume.calls import resume_task
+from coordq.work.journal.rewind.calls import rewind_task
 from coordq.work.process import redis_monitor
+from coordq.work.replay.spawn_calls import keep_tasks
 from coordq.work.tasks.calls import cancel, claim, code_versions, finish, queries, task_data
 from coordq.work.tasks.calls import enqueue as ordering
 from coordq.work.tasks.calls import heartbeat as work_heartbeat
@@ -21,14 +25,10 @@ from coordq.work.tasks.catalog import late_declarations
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.events.model import add_event as note
-from coordq.work.tasks.journal.calls import append, read_page
-from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.listing import calls as listing
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.listing.sources import Source, TaskIndex
 from coordq.work.tasks.queues import calls as queue_calls
-from coordq.work.tasks.resume.calls import resume_task
-from coordq.work.tasks.rewind.calls import rewind_task
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
 from tests.work.tasks.retention.spawn_helpers import spawn_call, spawn_many_call
 
@@ -520,12 +520,14 @@ def sample_of_memory(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def purge(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Each task is cancelled once."""
-    shard.enqueue_requests(task_requests(5))
+    requests = task_requests(5)
+    shard.enqueue_requests(requests)
 
     def check(_: Any) -> None:
         assert (shard.queue().ready, shard.queue().cancelled) == (0, 5)
 
-    return queue_calls.purge_queue(0, "default"), check
+    ids = [request.id for request in requests]
+    return queue_calls.purge_queue("default", ids, queue_calls.PurgedPage(0)), check
 
 
 @case
@@ -688,7 +690,7 @@ def list_external_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     (held,) = shard.claim(1, claimant="ada:a").claims
 
     def check(holders: Any) -> None:
-        assert list(holders) == [held.key.encode()]
+        assert list(holders) == [held.key]
 
     return claim_calls.list_external_claims(0), check
 

@@ -7,6 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.calls import heartbeat, maintenance
+from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.tenants import calls as tenant_calls
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.shard_client import ShardClient
@@ -135,3 +136,17 @@ def set_queue_counters(shard: ShardClient) -> tuple[Call[Any], Check]:
     sums = {"ready": 1, "scheduled": 0, "running": 0, "bytes": shard.queue().bytes}
 
     return calls.set_queue_counters(0, "default", token, sums), reported_once(shard)
+
+
+@case
+def trim_results(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The result is counted once."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.finish(TaskOutcome("succeeded", held.id, held.fence, b"1"))
+
+    def check(has_more: Any) -> None:
+        (page,) = shard.execute("LRANGE", shard.key("kept-results"), 0, -1)
+        assert shard.execute("GET", shard.key("kept-results:bytes")) == page.split()[1]
+        assert not has_more
+
+    return maintenance.trim_results(0), check

@@ -14,7 +14,7 @@ from tests.work.limits.limit_helpers import enqueue_limited, get_limit, pass_tim
 from tests.work.limits.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
-GRANTED = step_calls.Granted(is_exclusive=True, unset=[])
+GRANTED = step_calls.Granted(is_exclusive=True)
 
 
 @case
@@ -52,6 +52,7 @@ def pause_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def resume_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The waiting task is in its ready list once."""
+    allow(shard, "openai", unlimited=True)
     shard.run(calls.pause_limit(0, "openai", None))
     enqueue_limited(shard, 1, "openai")
     shard.claim(5)

@@ -7,7 +7,12 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
-from coordq.work.tasks.calls import approvals_and_signals, run_cache, task_data
+from coordq.work.journal import calls as journal
+from coordq.work.journal import run_cache_calls as run_cache
+from coordq.work.journal.calls import checkpoint as checkpointing
+from coordq.work.journal.model import Entry, WriteLabel
+from coordq.work.journal.output import calls as output
+from coordq.work.tasks.calls import approvals_and_signals, task_data
 from coordq.work.tasks.calls import held as held_calls
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
@@ -16,15 +21,12 @@ from coordq.work.tasks.calls.claim import ClaimRequest, claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.signal_with_start import make_signal
 from coordq.work.tasks.calls.signal_with_start import signal_with_start as starting
-from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
-from coordq.work.tasks.journal import calls as journal
-from coordq.work.tasks.journal.model import Entry, WriteLabel
-from coordq.work.tasks.output import calls as output
 from coordq.work.tasks.task_builder import TaskBuilder
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import (
+from tests.work.journal.output_helpers import emit_call
+from tests.work.replay.waits.wait_helpers import (
     cached_run,
     suspend,
     suspend_outcome,
@@ -33,7 +35,6 @@ from tests.work.handlers.waits.wait_helpers import (
     wait_result,
 )
 from tests.work.shard_client import ShardClient
-from tests.work.tasks.output_helpers import emit_call
 
 
 @case

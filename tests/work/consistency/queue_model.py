@@ -55,6 +55,7 @@ class ModelMachine(RuleBasedStateMachine):
         super().__init__()
         self.engine = open_engine(self.url, namespace=f"m-{secrets.token_hex(6)}")
         self.shard = ShardClient(self.engine)
+        self.shard.execute("SADD", self.shard.key("lifted-limits"), "*")  # The model has no limits.
         self.tasks: dict[str, TaskModel] = {}
         self.holders: dict[str, str] = {}
         self.held: list[Claim] = []

@@ -15,7 +15,8 @@ from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.audit.calls import AuditReport
 from coordq.work.tasks.calls.enqueue import enqueue_many
 from coordq.work.tasks.calls.heartbeat import release, release_worker_claims
-from coordq.work.tasks.queues.calls import purge_queue
+from coordq.work.tasks.queues._sync.api import QueuesAPI
+from coordq.work.tasks.queues.calls import PurgedPage
 from coordq.work.tasks.task_builder import split_into_batches
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
@@ -34,21 +35,31 @@ def fill(shard: ShardClient, amount: int, **options: Any) -> None:
     shard.run(enqueue_many(task_requests(amount, **options), on_full="wait"))
 
 
-def purge_pages(shard: ShardClient) -> list[int]:
-    """Purges the default queue, and returns how many tasks each call has cancelled."""
-    return [cancelled for _, (cancelled,) in shard.pages(purge_queue(0, "default"))]
-
-
 def test_a_purge_without_scheduled_tasks_does_not_scan_those_of_others(shard: ShardClient) -> None:
-    """The counters of the queue say that there is nothing to find."""
-    fill(shard, 500, queue="other", delay=60)
-    shard.enqueue()
+    """The counters of the queue say that there is nothing to find, so it can skip a damaged key."""
+    fill(shard, 5, queue="other", delay=60)
+    task_id = shard.enqueue()
+    shard.execute("RENAME", shard.key("due"), shard.key("saved"))
+    shard.execute("SET", shard.key("due"), "any read of this key fails")
 
-    assert purge_pages(shard) == [1]
+    assert QueuesAPI(shard.engine).backlog_ids("default") == [task_id]
+
+    shard.execute("RENAME", shard.key("saved"), shard.key("due"))
+
+
+def test_a_purge_leaves_no_entries_in_the_ready_lists(shard: ShardClient) -> None:
+    """The queue may have no worker that would remove them. Each call removes a page."""
+    for tenant in ("acme", "globex"):
+        fill(shard, 300, tenant=tenant)
+
+    assert shard.purge(limit=600) == (600, False)
+    assert shard.execute("KEYS", shard.key("ready*")) == []
 
 
 @pytest.mark.quick
-def test_a_purge_finds_its_tasks_among_others_in_pages(shard: ShardClient) -> None:
+def test_a_purge_finds_its_tasks_among_others_in_pages(
+    shard: ShardClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They are scheduled, or wait for limits that another queue also waits for."""
     shard.run(limit_calls.pause_limit(0, "key", None))
     fill(shard, 300, queue="other", delay=60)
@@ -58,9 +69,17 @@ def test_a_purge_finds_its_tasks_among_others_in_pages(shard: ShardClient) -> No
         shard.run(enqueue_many(requests, on_full="wait"))
         assert shard.claim_all(200, queues=queue) == []
 
-    pages = purge_pages(shard)
+    pages, run = [], shard.engine.run
 
-    assert (sum(pages), max(pages) <= 40) == (180, True)
+    def run_and_count(call: Any) -> Any:
+        reply = run(call)
+        if isinstance(reply, PurgedPage):
+            pages.append(reply.cancelled)
+        return reply
+
+    monkeypatch.setattr(shard.engine, "run", run_and_count)
+
+    assert (QueuesAPI(shard.engine).purge("default"), max(pages)) == (180, 40)
     assert (shard.queue("other").ready, shard.queue("other").scheduled) == (120, 300)
 
 

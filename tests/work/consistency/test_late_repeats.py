@@ -11,6 +11,7 @@ import pytest
 
 import coordq
 from coordq import Client, Flow
+from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.engine.reconnect import REPEAT_MAX_S
 from coordq.engine.sync_engine import open_engine
@@ -257,12 +258,13 @@ def test_an_approval_succeeds_although_its_task_has_gone(
 
 def test_the_same_call_is_a_new_one_after_its_reply(shard: ShardClient) -> None:
     """Loops run one Call until there is nothing left to do."""
-    purge = queue_calls.purge_queue(0, "default")
-    assert shard.run(purge) == 0
+    task_id = new_id()
+    purge = queue_calls.purge_queue("default", [task_id], queue_calls.PurgedPage(0))
+    assert shard.run(purge).cancelled == 0
 
-    shard.enqueue()
+    shard.enqueue(id=task_id)
 
-    assert shard.run(purge) == 1
+    assert shard.run(purge).cancelled == 1
 
 
 def run_without_timeout(kind: str, url: str, namespace: str, call: Call[Any]) -> Any:

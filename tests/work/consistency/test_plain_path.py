@@ -28,12 +28,12 @@ from tests.work.shard_client import ERROR, claim_request, task_request
 pytestmark = pytest.mark.integration
 
 SWITCHES = {
-    "tasks/enqueue": ("enqueue_plain(ARGV, 2)", "false"),
-    "tasks/claim": ("= claim_plain(claim_request, true)", "= nil"),
-    "tasks/finish": ("= finish_plain(ARGV, 8, ARGV[7])", "= nil"),
+    "tasks/enqueue": ("function enqueue_plain(values, first)", "\nlocal groups = "),
+    "tasks/claim": ("function claim_plain(request, wakes_others)", "\nlocal more = 0"),
+    "tasks/finish": ("function finish_plain(values, first, release)", "\nlocal statuses = "),
 }
+"""The function of each fast path, and the start of a line that only the general path reaches."""
 SERVED = ("job", "second", "third")
-GENERAL_PATH_BEGINS = "-- The general path."
 OPTIONS: list[dict[str, Any]] = [
     *[{}] * 12,
     {"reply_to": "m1"},
@@ -122,12 +122,13 @@ class BothPaths:
             source = scripts.load(name).source
             source = source.replace("redis.call('TIME')", "redis.call('MGET', 'seconds', 'micros')")
             if name in SWITCHES and not short:
-                assert source.count(SWITCHES[name][0]) == 1
-                source = source.replace(*SWITCHES[name])
+                fast_path = SWITCHES[name][0]
+                assert source.count(fast_path) == 1
+                source = source.replace(fast_path, f"{fast_path} do return nil end")
             elif name in SWITCHES:
-                start = GENERAL_PATH_BEGINS
+                start = SWITCHES[name][1]
                 assert source.count(start) == 1
-                source = source.replace(start, f"redis.call('SET', 'general', 1) {start}", 1)
+                source = source.replace(start, f"\nredis.call('SET', 'general', 1){start}")
                 source = source.replace(*self._fault)
             self._shas[name, short] = self.redis.script_load(source)
         return self._shas[name, short]
@@ -297,7 +298,7 @@ def test_a_resumed_queue_uses_the_fast_path_again(connection: redis.Redis) -> No
 
 @pytest.mark.parametrize(
     "fault",
-    [("#spec + 1 + #args", "#args"), ("'r2 ' .. fence", "'r3 ' .. fence"), ("'600000'", "'60000'")],
+    [("#spec + 1 + #args", "#args"), ("'r2 ' .. fence", "'r3 ' .. fence"), ("'86400'", "'8640'")],
 )
 def test_a_fault_in_the_fast_path_is_found(connection: redis.Redis, fault: tuple[str, str]) -> None:
     """The comparison notices a wrong counter, record and lifetime."""

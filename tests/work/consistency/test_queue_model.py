@@ -23,12 +23,12 @@ from hypothesis.stateful import (
 )
 
 from coordq.errors import Conflict
+from coordq.work.journal.resume.calls import resume_task
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.calls.finish import LETTERS, TaskOutcome
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.model import TERMINAL, TaskState
-from coordq.work.tasks.resume.calls import resume_task
 from tests.forms import by_form
 from tests.servers import Server
 from tests.work.consistency.queue_model import QUEUES, ModelMachine, TaskModel

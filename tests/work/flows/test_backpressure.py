@@ -12,7 +12,7 @@ from coordq import Agent, Client, Flow
 from coordq.base.ids import new_id
 from coordq.errors import InvalidOption, QueueFull
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.tasks.blobs.model import INLINE_MAX
+from coordq.work.values.blob_reference import INLINE_MAX
 from tests.work.manual_worker import claim_task, succeed
 
 pytestmark = pytest.mark.integration

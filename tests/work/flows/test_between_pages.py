@@ -12,7 +12,7 @@ from coordq.work.tasks.audit.calls import repair_inconsistency
 from coordq.work.tasks.calls.maintenance import promote_due
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.flows.test_staging import add_calls, run_all, run_ready
-from tests.work.handlers.waits.wait_helpers import suspend, suspended_task, wait
+from tests.work.replay.waits.wait_helpers import suspend, suspended_task, wait
 from tests.work.shard_client import ShardClient, task_request
 
 pytestmark = pytest.mark.integration

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordq import Client
 from coordq.base.ids import new_id
 from coordq.errors import Conflict, FlowNotFound, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
@@ -11,10 +12,10 @@ from coordq.work.flows import calls
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowCleanupPage
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
+from coordq.work.journal.calls import checkpoint
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.maintenance import cleanup as cleanup_tasks
-from coordq.work.tasks.calls.task_data import checkpoint
-from tests.work.flows.flow_client import FlowClient, node, plan
+from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
@@ -52,9 +53,77 @@ def remaining_keys(shard: ShardClient, submitted: CompiledFlow) -> list[str]:
     return [name for name in shard.keys_of_shard() if any(one in name for one in ids)]
 
 
+def clean_up(shard: ShardClient) -> None:
+    """Deletes all flows that are due."""
+    while shard.run(cleanup_flows(0)).due_in_ms == 0:
+        pass
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("how", ["failed", "cancelled"])
+def test_a_failed_flow_can_be_retried_after_its_ttl(
+    shard: ShardClient, flows: FlowClient, how: str
+) -> None:
+    """It expires once the retry has succeeded."""
+    first = node("first")
+    submitted = flows.start(first, node("second", first), ttl_s=0)
+    flows.end("first")
+    flows.end("second", how=how)
+    clean_up(shard)
+    assert flows.outcome(submitted) == "failed"
+
+    flows.retry(submitted)
+    flows.end("second")
+    assert flows.outcome(submitted) == "succeeded"
+    clean_up(shard)
+    assert remaining_keys(shard, submitted) == []
+
+
+@pytest.mark.parametrize("cleaner", ["ttl", "purge-results"])
+def test_a_flow_stays_until_its_last_dead_letter_is_purged(
+    shard: ShardClient, flows: FlowClient, client: Client, cleaner: str
+) -> None:
+    """Even if the flow was cancelled, and the dead letters are not on its first page."""
+    failing = [node("a"), node("b")]
+    others = [node(f"n{n}") for n in range(250)]
+    submitted = flows.start(*others, *failing, ttl_s=0)
+    flows.settle()
+    for planned in failing:
+        shard.finish_one(shard.claim_by_id(planned.id), "failed")
+    flows.cancel(submitted)
+
+    for dead_letter in failing:
+        clean_up(shard) if cleaner == "ttl" else client.tasks.purge_results()
+        assert flows.outcome(submitted) == "cancelled"
+        shard.delete(dead_letter.id)
+
+    clean_up(shard) if cleaner == "ttl" else client.tasks.purge_results()
+    assert remaining_keys(shard, submitted) == []
+
+
+def test_a_dead_letter_that_fails_again_keeps_its_ended_flow(
+    shard: ShardClient, flows: FlowClient
+) -> None:
+    """While it runs, the flow has no dead letter."""
+    optional = node("optional")
+    submitted = flows.start(optional, node("last", after(optional, on="failure")), ttl_s=0)
+    flows.end("optional", how="failed")
+    flows.end("last")
+    clean_up(shard)
+
+    shard.requeue(optional.id)
+    clean_up(shard)
+    flows.end("optional", how="failed")
+    expire(shard, submitted)
+    clean_up(shard)
+
+    assert (flows.outcome(submitted), shard.stats().dead_letters) == ("succeeded", 1)
+
+
 def test_an_expired_flow_is_deleted(shard: ShardClient, flows: FlowClient) -> None:
-    """With records, results, checkpoints, edges and dead letters."""
+    """With records, results, checkpoints and edges."""
     submitted = ended_flow(flows)
+    shard.delete(submitted.nodes[1].id)
     other = flows.start(node("only"))
     before = shard.run(cleanup_flows(0))
     assert before.tasks == before.flows == 0
@@ -72,7 +141,7 @@ def test_an_expired_flow_is_deleted(shard: ShardClient, flows: FlowClient) -> No
 def test_a_large_flow_is_deleted_page_by_page(shard: ShardClient, flows: FlowClient) -> None:
     """It cannot be retried in between."""
     submitted = flows.start(*(node(f"n{n}") for n in range(5)))
-    flows.end(*(f"n{n}" for n in range(5)), how="failed")
+    flows.cancel(submitted)
     expire(shard, submitted)
 
     assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)

@@ -62,8 +62,10 @@ Ask = Callable[[str, str], bool]
 @pytest.fixture(scope="module")
 def ask_redis(redis_url: str) -> Iterator[Ask]:
     """Asks lua/flows/lib/condition.lua whether a tree holds for a result, both as JSON."""
-    libraries = scripts.library_source("flows/lib/condition")
-    source = f"{libraries}return condition_value(ARGV[1], ARGV[2]) == '+' and 1 or 0"
+    source = scripts.link(
+        "--- @import condition_value from flows/lib/condition\n"
+        "return condition_value(ARGV[1], ARGV[2]) == '+' and 1 or 0\n"
+    )
     with redis.Redis.from_url(redis_url) as client:
         script = client.register_script(source)
         yield lambda tree, result: script(args=[tree, result]) == 1

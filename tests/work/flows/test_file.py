@@ -157,7 +157,7 @@ def test_unreadable_files_are_refused(tmp_path: Path) -> None:
 
     with pytest.raises(InvalidFlow, match="cannot be read: No such file"):
         read_file(tmp_path / "none.yaml")
-    with pytest.raises(InvalidFlow, match="byte 6 is not UTF-8"):
+    with pytest.raises(InvalidFlow, match="it is not UTF-8 text"):
         read_file(tmp_path / "latin.yaml")
     assert len(read_file(tmp_path / "fine.yaml")) == 1
 

@@ -16,7 +16,7 @@ from coordq.work.flows.model import CompiledFlow, CompiledNode
 from tests.forms import by_form
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node
-from tests.work.handlers.waits.wait_helpers import suspend, wait
+from tests.work.replay.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 

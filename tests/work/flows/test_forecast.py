@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode, graph_of_compiled
-from coordq.work.flows.status.critical_path import Forecast, compute_forecast, read_durations
+from coordq.work.flows.status.critical_path import Forecast, compute_forecast, mean_durations
 
 PACE = {"fetch": 100.0, "parse": 50.0, "slow": 400.0, "sum": 10.0}
 
@@ -130,18 +130,18 @@ def test_a_forecast_as_json() -> None:
     ("fields", "pace"),
     [
         ({}, {}),
-        ({b"a:n": b"4", b"a:ms": b"200"}, {"a": 50.0}),
-        ({b"a:b:n": b"1", b"a:b:ms": b"3"}, {"a:b": 3.0}),
-        ({b"a:n": b"0", b"a:ms": b"0", b"b:n": b"1"}, {}),
-        ({b"a:n": b"x", b"a:ms": b"1", b"\xff": b""}, {}),
-        ({b"a:n": b"1", b"a:ms": b"-1"}, {}),
+        ({"a:n": "4", "a:ms": "200"}, {"a": 50.0}),
+        ({"a:b:n": "1", "a:b:ms": "3"}, {"a:b": 3.0}),
+        ({"a:n": "0", "a:ms": "0", "b:n": "1"}, {}),
+        ({"a:n": "x", "a:ms": "1", "\xff": ""}, {}),
+        ({"a:n": "1", "a:ms": "-1"}, {}),
     ],
 )
 def test_durations_are_averages_of_earlier_flows(
-    fields: dict[bytes, bytes], pace: dict[str, float]
+    fields: dict[str, str], pace: dict[str, float]
 ) -> None:
     """Malformed fields are ignored."""
-    assert read_durations(fields) == pace
+    assert mean_durations(fields) == pace
 
 
 WEIGHED = st.lists(st.integers(0, 100), min_size=1, max_size=10).flatmap(

@@ -33,7 +33,7 @@ from coordq.work.flows.render.text import rows, text
 from coordq.work.flows.status.view import ENDED, EdgeView, NodeView, read_flow
 from coordq.work.tasks.model import TaskState
 
-VIEW = read_flow("0" * 22, {b"name": b"f", b"state": b"running"})
+VIEW = read_flow("0" * 22, {"name": "f", "state": "running"})
 
 
 def audit() -> Graph:

@@ -15,7 +15,7 @@ from coordq.work.flows.model import AFTER_MAX, CompiledNode
 from coordq.work.flows.status.calls import get_graph_page
 from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.flows.test_staging import add_calls, run_all, run_ready
-from tests.work.handlers.waits.wait_helpers import suspend, wait
+from tests.work.replay.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import pytest
 
 from coordq.work.flows.model import CompiledNode
 from tests.work.flows.flow_client import FlowClient, after, node
-from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page
+from tests.work.replay.waits.wait_helpers import resolve, send_signal_page
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration

@@ -16,6 +16,8 @@ from coordq.engine.call import make_room
 from coordq.engine.schema import read_info
 from coordq.errors import Conflict, RedisFull, TaskCancelled, TaskNotFound
 from coordq.interfaces.checks._sync.memory_parts import read_memory_parts
+from coordq.interfaces.checks.inspection import Inspection
+from coordq.interfaces.checks.server_checks import check_servers
 from coordq.interfaces.masking import mask_tasks
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.code_versions import add_deploy
@@ -301,6 +303,24 @@ def test_a_failed_flow_goes_once_it_has_no_dead_letter(
     assert client.tasks.purge_results(older_than="1h") == 0
     assert client.tasks.purge_results() == 31
     assert not client.flows.list()
+
+
+def test_dead_letters_that_fill_redis_stay_and_doctor_warns_first(
+    server: Server, client: coordq.Client
+) -> None:
+    """New tasks are rejected instead."""
+    shard = ShardClient(client.engine)
+    dead = [client.tasks.enqueue("broken", {"text": LARGE}) for _ in range(20)]
+    for handle in dead:
+        shard.finish_one(shard.claim_by_id(handle.id), "failed")
+    server.config(maxmemory=str(round(used_bytes(client) / 0.9)))
+
+    (warning,) = (one for one in check_servers(Inspection(client)) if one.check == "memory")
+    take_all_that_can_go(server, client)
+
+    assert warning.grade == "warn"
+    assert "coordq dead-letter purge --queue default" in warning.message
+    assert all(handle.describe().args == {"text": LARGE} for handle in dead)
 
 
 def test_failed_messages_and_scripts_are_named(client: coordq.Client) -> None:

@@ -16,11 +16,11 @@ import coordq
 from coordq import Agent, AsyncClient, OutputItem, SyncContext
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
+from coordq.work.journal.model import WriteLabel
+from coordq.work.journal.output import watcher
+from coordq.work.journal.output.calls import ChunkWrite, emit
+from coordq.work.journal.output.model import Chunk
 from coordq.work.tasks.calls.claim import TaskClaim
-from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output import watcher
-from coordq.work.tasks.output.calls import ChunkWrite, emit
-from coordq.work.tasks.output.model import Chunk
 from tests.servers import Server
 from tests.waiting import wait_until
 

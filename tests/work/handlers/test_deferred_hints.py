@@ -1,24 +1,19 @@
-"""Hints without quotes that name what is not defined yet, as Python 3.14 allows.
+"""Hints without quotes that name what is not defined yet.
 
 This module must not import `annotations` from `__future__`, which would turn them into text.
 """
 
-import sys
 from datetime import date
 from typing import TYPE_CHECKING, Annotated
 
-import pytest
-
 from coordq import Depends
-from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.signature import Signature
+from coordq.work.replay.steps.step_results import codec_of
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
     from coordq import Context
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="hints are evaluated at once")
 
 
 def test_a_handler_may_import_the_context_only_for_type_checkers() -> None:

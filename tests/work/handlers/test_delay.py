@@ -20,6 +20,7 @@ from coordq import Agent, Client, Context, Middleware, OutgoingTask, SyncContext
 from coordq.errors import InvalidArguments, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.handlers.default_client import connect_defaults, forget_clients, worker_options
+from tests.raising import raises_code
 
 announced: list[str] = []
 
@@ -234,6 +235,31 @@ def test_an_embedded_server_that_is_meant_is_no_cause_for_a_warning(
     coordq.get_client().tasks.enqueue("undeclared")
 
     assert "COORDQ_URL" not in caplog.text
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("without_url")
+def test_a_pod_without_a_url_accepts_tasks_only_beside_a_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """No other pod would see them, and they would end with this one."""
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    flow = coordq.Flow("mails")
+    flow.task(send_mail, {"user": 1})
+
+    with coordq.connect("embedded://") as chosen, coordq.connect(redis_timeout=0.1) as client:
+        for enqueue in (
+            lambda: send_mail.enqueue(client, 1),
+            lambda: client.tasks.enqueue_many([("by_name", {})]),
+            lambda: client.flows.run(flow),
+        ):
+            with raises_code("no-redis-url"):
+                enqueue()
+        assert chosen.tasks.list() == []
+
+        with InProcessWorker(chosen, agent):
+            pass
+        assert send_mail.enqueue(client, 1).created
 
 
 def test_a_task_is_pickled_and_copied_like_a_function() -> None:

@@ -20,10 +20,10 @@ from coordq.errors import (
 )
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.replay.checkpoints import dump_checkpoint
-from coordq.work.handlers.spawn import value_digest
+from coordq.work.journal.saved_state import read_saved_state
+from coordq.work.replay.checkpoints import dump_checkpoint
+from coordq.work.replay.spawn_calls import value_digest
 from coordq.work.tasks.control_exceptions import Suspended
-from coordq.work.tasks.journal.saved_state import read_saved_state
 from tests.claims import RecordingReporter, claim_of
 from tests.raising import raises_code
 

@@ -23,13 +23,13 @@ from coordq.base.ids import new_id, shard_of
 from coordq.engine import keys
 from coordq.errors import ClientClosed, PayloadTooLarge, TaskNotFound, WaitTimeout
 from coordq.testing import FakeContext, InProcessWorker
-from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output import watcher
+from coordq.work.journal.model import WriteLabel
+from coordq.work.journal.output import watcher
 from tests.pages import DOCS
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
-from tests.work.tasks.output_helpers import emit_call
+from tests.work.journal.output_helpers import emit_call
 
 pytestmark = pytest.mark.integration
 

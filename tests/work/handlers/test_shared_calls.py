@@ -16,8 +16,8 @@ from coordq import Client, Context
 from coordq.base.ids import child_id
 from coordq.engine import keys, scripts
 from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay import writer
-from coordq.work.handlers.replay.writer import BUFFER_CHUNKS
+from coordq.work.replay import writer
+from coordq.work.replay.writer import BUFFER_CHUNKS
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async

@@ -19,6 +19,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context
 from coordq.errors import Conflict, TaskFailed, TaskNotFound
 from coordq.testing import InProcessWorker
+from tests.approvals import approve_pending
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -429,8 +430,8 @@ def test_a_requeued_dead_letter_continues_after_its_last_step(client: Client) ->
     assert client.tasks.approvals() == []
 
     client.tasks.retry(handle.id)
-    next_request(client, handle.id)
-    client.tasks.approve(handle.id, by="ann", note="EU only", value=3)
+    request = next_request(client, handle.id)
+    client.tasks.approve(handle.id, request=request.id, by="ann", note="EU only", value=3)
 
     assert handle.result(30) == ["a 1", "ann", "EU only", 3]
 
@@ -481,7 +482,7 @@ def test_a_proposal_is_what_the_person_sees(client: Client) -> None:
     handle = start(client, handler)
     for name in "t1", "t2":
         assert next_request(client, handle.id).proposal["drop"] == {"table": name}
-        client.tasks.approve(handle.id)
+        approve_pending(client, handle.id)
     handle.result(30)
 
 

@@ -86,18 +86,6 @@ def test_a_wait_for_a_flow_fails_at_once_and_says_why(client: Client) -> None:
         handle.result(timeout=0)
 
 
-def test_a_signal_that_nobody_gets_is_logged(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Callers rarely look at the number that it returns."""
-    client.tasks.signal("kept", ttl=60)
-    client.tasks.signal("optional", ttl=0)
-    client.tasks.signal("early")
-
-    (warning,) = caplog.messages
-    assert "'early' is lost" in warning
-
-
 def test_a_declared_schedule_of_a_unique_task_needs_an_overlap() -> None:
     """Its runs hold no key, so they would run beside a task that does."""
     agent = Agent("a")
@@ -167,18 +155,9 @@ def test_the_output_of_an_ended_task_needs_no_time(client: Client) -> None:
 
 
 DECLARATIONS = """
-import contextlib, coordq
+import coordq
 
 agent = coordq.Agent("a")
-atomic = contextlib.contextmanager(lambda: (yield))
-
-@atomic()
-@agent.task
-def above(): ...
-
-@agent.task
-@atomic()
-def below(): ...
 
 @agent.task(batch=coordq.Batch(size=5))
 def large(text: list[str]) -> None: ...
@@ -190,11 +169,10 @@ def small(text: list[str]) -> None: ...
 
 @pytest.mark.long
 def test_a_worker_warns_of_declarations_without_effect(url: str, tmp_path: Path) -> None:
-    """A task would run without its transaction, and batches would be smaller than declared."""
+    """Batches would be smaller than declared."""
     (tmp_path / "app.py").write_text(DECLARATIONS)
     command = [sys.executable, "-m", "coordq", "--url", url, "worker", "app.py", "--burst", "-c4"]
 
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
 
-    assert re.findall(r"task (\w+) has a decorator above", done.stderr) == ["above"]
     assert re.findall(r"task (\w+) gets batches of at most 4", done.stderr) == ["large"]

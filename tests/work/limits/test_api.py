@@ -151,7 +151,8 @@ def test_why_names_the_limit_that_a_task_waits_for(client: Client) -> None:
 
 @pytest.mark.integration
 def test_a_rate_limited_handler_holds_back_other_tasks(client: Client) -> None:
-    """It spends no attempt, and the limit need not exist."""
+    """It spends no attempt, and the limit needs no settings."""
+    client.limits.set("weather", unlimited=True)
     agent = coordq.Agent("caller")
 
     @agent.task(limits=["weather"])

@@ -131,10 +131,10 @@ def test_a_limit_can_be_written_and_read() -> None:
     """Text that coordq did not write gives none."""
     made = make_limit("x", rate="5/s", burst=3, concurrency=2, on_conflict="skip", quota="2.5/day")
 
-    assert read_limit("x", made.to_redis().encode()) == made
+    assert read_limit("x", made.to_redis()) == made
     assert made.to_redis().endswith('"budget":[2.5,86400.0]}')  # the stored name of the quota
-    assert read_limit("x", b"nonsense") is None
-    assert read_limit("x", b'0 0 0 b 0 q 0 0 {"rate": 7}') is None
+    assert read_limit("x", "nonsense") is None
+    assert read_limit("x", '0 0 0 b 0 q 0 0 {"rate": 7}') is None
 
 
 def test_limits_are_not_divided_among_shards() -> None:

@@ -296,7 +296,8 @@ def test_a_raised_or_deleted_limit_releases_its_tasks(shard: ShardClient) -> Non
 
 
 def test_a_429_pauses_the_limit_for_all_workers(shard: ShardClient) -> None:
-    """One call ends the run and pauses the limit, which need not exist."""
+    """One call ends the run and pauses the limit, which needs no settings."""
+    set_limit(shard, "openai", unlimited=True)
     first, second = enqueue_limited(shard, 2, "openai:gpt-4")
     other = shard.enqueue(limits=("openai:gpt-3",))
     held = shard.claim_only()
@@ -312,6 +313,7 @@ def test_a_429_pauses_the_limit_for_all_workers(shard: ShardClient) -> None:
 
 def test_a_pause_applies_to_all_keys_of_a_limit(shard: ShardClient) -> None:
     """Until somebody ends it; running tasks continue."""
+    set_limit(shard, "openai", unlimited=True)
     ids = [shard.enqueue(limits=(f"openai:{key}",)) for key in "ab"]
     shard.run(calls.pause_limit(0, "openai", None))
 
@@ -444,12 +446,12 @@ def test_a_key_of_another_type_does_not_stop_claims(shard: ShardClient, key: str
     assert [held.id, shard.claim_only().id] == [first, second]
 
 
-def test_a_limit_that_cannot_be_read_does_not_stop_claims(shard: ShardClient) -> None:
+def test_a_limit_that_cannot_be_read_holds_its_tasks_back(shard: ShardClient) -> None:
     """It counts as not set."""
     shard.execute("HSET", shard.key("limits"), "api", "junk")
-    ids = enqueue_limited(shard, 2, "api")
+    enqueue_limited(shard, 2, "api")
 
-    assert ids_of(shard.claim(10).claims) == ids
+    assert shard.claim(10).claims == ()
 
 
 def test_a_reported_cost_is_booked_only_where_there_is_a_quota(shard: ShardClient) -> None:

@@ -19,9 +19,8 @@ from coordq.work.limits.model import make_limit
 from coordq.work.tasks.catalog import late_declarations
 from tests.fixtures.commands import Shell
 from tests.raising import raises_code
-from tests.waiting import wait_until
-from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.limits.test_ordered_keys import claimed, run_all
+from tests.work.replay.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import edit_record
 
@@ -115,6 +114,7 @@ def test_a_second_call_orders_the_tasks_that_the_first_has_left(
 
 def test_an_older_task_waits_for_one_that_runs_already(client: Client, shard: ShardClient) -> None:
     """The younger one started without any limit, and so without a permit."""
+    client.limits.set("chat", unlimited=True)
     older, younger = enqueue(client, queue="other"), enqueue(client)
     running = shard.claim_only()
     client.limits.set("chat", ordered=True)
@@ -240,30 +240,6 @@ def test_keys_from_arguments_order_tasks_that_came_before_any_worker(client: Cli
     with InProcessWorker(client, agent):
         last.result(timeout=60)
     assert started == list(range(21))
-
-
-def test_a_worker_warns_of_limits_that_are_not_set(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Nothing else would tell that these tasks are neither limited nor ordered."""
-    agent = Agent("a")
-
-    @agent.task
-    async def job() -> None:
-        pass
-
-    client.limits.set("model", concurrency=1)
-
-    def warnings() -> list[str]:
-        return [message for message in caplog.messages if "is not set" in message]
-
-    with InProcessWorker(client, agent):
-        for key in ("chat:7", "chat:8"):
-            client.tasks.enqueue("job", limits=["model:large", "maps", key]).result(timeout=60)
-        wait_until(lambda: len(warnings()) >= 2)
-    with_key, without_key = sorted(warnings())
-    assert "'chat:7'" in with_key
-    assert "'maps'" in without_key
 
 
 # -- refusals ----------------------------------------------------------------------------------

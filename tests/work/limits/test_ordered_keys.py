@@ -13,7 +13,6 @@ from coordq.errors import Refused
 from coordq.work.limits import calls
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.queues import calls as queue_calls
 from tests.forms import by_form
 from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, pass_time, set_limit
 from tests.work.shard_client import ShardClient, claim_request, task_requests
@@ -183,10 +182,11 @@ def test_an_old_entry_of_a_ready_list_does_not_overtake(shard: ShardClient) -> N
 def test_a_purge_cancels_the_tasks_of_its_queue_only(
     shard: ShardClient, page: int, delay: int
 ) -> None:
-    """Each cancel moves the next task to a ready list, where the purge has been already."""
+    """Each cancel moves the next task to a ready list."""
     purged = [shard.enqueue(limits=KEY, delay=delay), *enqueue_limited(shard, 3, *KEY)]
     kept = shard.enqueue(limits=KEY, queue="other")
-    list(shard.pages(queue_calls.purge_queue(0, "default", limit=page)))
+    while shard.purge(limit=page)[1]:
+        pass
 
     assert {shard.state(task_id) for task_id in purged} == {"cancelled"}
     assert run_all(shard, "other") == [kept]
@@ -214,6 +214,7 @@ def test_a_claim_by_id_cannot_overtake(shard: ShardClient) -> None:
 
 def test_other_limits_hold_back_only_the_first_task(shard: ShardClient) -> None:
     """The second one lacks the paused limit, and still has to wait."""
+    set_limit(shard, "model", unlimited=True)
     shard.run(calls.pause_limit(0, "model", None))
     ids = [shard.enqueue(limits=(*KEY, "model")), shard.enqueue(limits=KEY)]
 

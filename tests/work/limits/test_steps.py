@@ -16,7 +16,7 @@ from coordq import Agent, Backoff, Client, Context
 from coordq.base.ids import new_id, shard_of
 from coordq.errors import InvalidInput, TaskFailed
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker, run_burst
-from coordq.work.handlers.replay.steps import step_limits
+from coordq.work.replay.steps import step_limits
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -211,6 +211,7 @@ def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> It
         coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made,
         InProcessWorker(made, agent, concurrency=4),
     ):
+        made.limits.set("api", unlimited=True)
         yield made
         for gate in list(gates.values()):
             gate.set()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordq import Backoff, Batch
-from coordq.work.tasks.blobs.model import INLINE_MAX
+from coordq.work.values.blob_reference import INLINE_MAX
 from tests.work.pairs.covering_array import Factors, Pattern, Row
 
 WORKER_OPTIONS: Factors = {

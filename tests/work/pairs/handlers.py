@@ -236,7 +236,7 @@ class Run:
                 raise
         return await done(run(tenant="other"))
 
-    async def end(self) -> None:  # noqa: C901 - one case for each value
+    async def end(self) -> None:
         match self.case["ending"]:
             case "fails once" if self.ctx.attempt == 1:
                 raise PlannedError

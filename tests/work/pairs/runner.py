@@ -214,9 +214,9 @@ class Trial:
         tasks = self.client.tasks
         if self.case["work"] == "signal":
             self._send_signal()
-        if tasks.approvals(self.task.id):
+        for request in tasks.approvals(self.task.id):
             with suppress(CoordqError):  # a total timeout may pass just now
-                tasks.approve(self.task.id, value="value")
+                tasks.approve(self.task.id, request=request.id, value="value")
         is_to_be_cancelled = self.case["ending"] in CANCELLED_IN_WAIT
         if is_to_be_cancelled and "never" in tasks.why(self.task.id):
             self._cancel()

@@ -298,7 +298,8 @@ def test_a_rare_schedule_is_caught_up_over_years() -> None:
 
 def test_after_the_end_nothing_occurs() -> None:
     """What was due before is still run."""
-    made = make_schedule("s", "job", every=60, start=0.0, end=150.0, missed="all")
+    end = datetime.fromtimestamp(150, UTC)
+    made = make_schedule("s", "job", every=60, start=0.0, end=end, missed="all")
 
     assert occurrences.choose_missed(
         made, anchor_ms=0, due_ms=60_000, now_ms=10_000_000

@@ -73,7 +73,7 @@ def test_a_schedule_without_any_occurrence_is_refused(
 ) -> None:
     """Nothing is stored."""
     with raises_code("invalid-schedule", match="never run"):
-        schedule_client.add(end=1000.0)
+        schedule_client.add(end=1e9)
 
     assert shard.run(calls.list_schedules(0)).schedules == ()
 

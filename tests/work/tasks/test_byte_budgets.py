@@ -13,11 +13,12 @@ from coordq import Client
 from coordq.engine.call import PAGE_BYTES, Call
 from coordq.errors import InvalidOption
 from coordq.testing import InProcessWorker
+from coordq.work.journal.calls import checkpoint
 from coordq.work.tasks.calls import claim, queries
-from coordq.work.tasks.calls.task_data import checkpoint, get_checkpoints
+from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.task_builder import split_into_batches
 from coordq.work.tasks.tenants.calls import set_tenant_weight
-from tests.work.handlers.waits.wait_helpers import send_signal_page, suspended_task, wait
+from tests.work.replay.waits.wait_helpers import send_signal_page, suspended_task, wait
 from tests.work.shard_client import ShardClient, claim_request, error_body, task_request
 
 pytestmark = pytest.mark.integration

@@ -10,7 +10,7 @@ from coordq.engine.call import Call
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.calls import claim
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 from tests.raising import raises_code
 from tests.work.shard_client import CLAIMANT, ShardClient, claim_request, task_request
 

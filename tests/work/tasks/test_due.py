@@ -9,7 +9,7 @@ import pytest
 from coordq import Flow
 from coordq.engine.codes import DUE
 from tests.work.flows.flow_client import FlowClient
-from tests.work.handlers.waits.wait_helpers import send_signal_page, suspended_task, wait
+from tests.work.replay.waits.wait_helpers import send_signal_page, suspended_task, wait
 from tests.work.shard_client import CLAIMANT, ShardClient
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,7 @@ from coordq.engine.call import Call
 from coordq.errors import QueueFull, UnrecognizedData
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.options.model import unique_digest
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 
@@ -156,9 +156,9 @@ def test_a_refused_batch_changes_nothing(shard: ShardClient) -> None:
 
 def test_an_unknown_reply_is_an_error(shard: ShardClient) -> None:
     """An older client must not misread a newer script."""
-    call: Call[list[int]] = Call("tasks/enqueue", 0, ("wait",), list)
+    call: Call[list[str]] = Call("tasks/enqueue", 0, ("wait",), list)
 
-    assert shard.run(call) == [b"ok"]
+    assert shard.run(call) == ["ok"]
 
 
 def test_a_reply_list_is_notified_of_the_end(shard: ShardClient) -> None:

@@ -97,9 +97,9 @@ def test_every_kind_that_scripts_write_is_listed() -> None:
     """Programs may distinguish all kinds."""
     import re
 
-    from coordq.engine.scripts import load, names
+    from coordq.engine.scripts import read_all
 
-    text = "\n".join(load(name).source for name in names())
+    text = read_all()
     written = set(re.findall(r"event\([\w.]+, '([\w-]+)'", text))
     written |= set(re.findall(r"(?:release_claim|put_back)\(task, [^\n]*?'([\w-]{3,})'", text))
 

@@ -15,11 +15,11 @@ from coordq.work.explain.sentences import (
     explain_step_retries,
     explain_task,
 )
+from coordq.work.journal.model import StepRecord
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit
 from coordq.work.tasks.calls.queries import RetentionStatus
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
-from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.builtin_names import VERDICT
 from tests.work.shard_client import ShardClient, error_body

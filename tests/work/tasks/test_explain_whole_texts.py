@@ -226,7 +226,7 @@ def test_a_waiting_task_names_its_first_parents(known: int, left: int, text: str
             b"3000",
             "tasks A, B. The wait ends within 2s",
         ),
-        ({"kind": "approval", "request": "R"}, b"0", "an approval: `coordq approve T`"),
+        ({"kind": "approval", "request": "R"}, b"0", "an approval: `coordq approve T --request R`"),
         (
             {"kind": "approval", "key": "pay", "occurrence": 2},
             b"0",

@@ -294,20 +294,3 @@ def test_arguments_survive_every_transition(shard: ShardClient) -> None:
     after = shard.task(task_id)
 
     assert (after.args, after.spec) == (before.args, before.spec)
-
-
-def test_dead_letters_are_limited(shard: ShardClient) -> None:
-    """The oldest ones are deleted first; otherwise they would fill Redis."""
-    shard.audit_at_end = False
-    oldest = shard.enqueue()
-    shard.finish_one(shard.claim_only(), "failed")
-    for start in range(0, 10_000, 2000):
-        fakes = [word for n in range(2000) for word in (start + n + 1, f"{start + n:022d}")]
-        shard.execute("ZADD", shard.key("dead"), *fakes)
-    shard.execute("ZADD", shard.key("dead"), 0, oldest)
-    newest = shard.enqueue()
-    shard.finish_one(shard.claim_only(), "failed")
-
-    assert shard.execute("ZCARD", shard.key("dead")) == 10_000
-    assert shard.execute("EXISTS", shard.key(f"t:{oldest}")) == 0
-    assert shard.state(newest) == "failed"

@@ -14,13 +14,14 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import CoordqError, RedisFull
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
+from coordq.work.journal.calls import checkpoint
+from coordq.work.tasks._sync.signals import send_signal
 from coordq.work.tasks.calls.heartbeat import watch_leases
 from coordq.work.tasks.calls.queries import notify_on_completion
-from coordq.work.tasks.calls.task_data import checkpoint
 from coordq.work.tasks.queues.calls import set_queue_options
 from tests.servers import Server
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page, suspend, wait
+from tests.work.replay.waits.wait_helpers import resolve, send_signal_page, suspend, wait
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
 from tests.work.tasks.audit.planted_errors import (
     PLANTED_ERRORS,
@@ -105,6 +106,17 @@ def test_every_outcome_is_committed(server: Server, shard: ShardClient, kind: st
     fill(server)
 
     assert shard.finish_one(claim, kind, ERROR, delay_ms=60_000) == "ok"
+
+
+def test_a_signal_that_wakes_nobody_is_rejected(server: Server, shard: ShardClient) -> None:
+    """Such signals stay for a day, so they would take Redis ever further beyond its limit."""
+    send_signal(shard.engine, "paid.1", "card", ttl=None, nonce="first")
+    fill(server)
+
+    with pytest.raises(RedisFull):
+        send_signal(shard.engine, "paid.2", "card", ttl=None, nonce="second")
+    send_signal(shard.engine, "paid.1", "card", ttl=None, nonce="first")
+    send_signal(shard.engine, "paid.2", "card", ttl=0, nonce="third")
 
 
 def test_handlers_can_wait_and_are_woken(server: Server, shard: ShardClient) -> None:

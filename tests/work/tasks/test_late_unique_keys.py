@@ -47,6 +47,7 @@ def test_one_task_of_each_key_runs(
     client: Client, options: dict[str, Any], winner: int, concurrency: int
 ) -> None:
     """It is the one whose arguments would have counted, and it has all its attempts."""
+    client.limits.set(KEY.partition(":")[0], unlimited=True)
     ids = enqueue(client, 1, 1, 1, 2)
 
     run_burst(client, declaring(unique=KEY, **options), concurrency=concurrency)
@@ -95,7 +96,7 @@ def test_it_waits_for_a_cancelled_holder_to_stop(client: Client, shard: ShardCli
 
 def test_the_declared_delay_applies_unless_the_call_has_its_own(client: Client) -> None:
     """A call may also release the key."""
-    ids = enqueue(client, 1) + enqueue(client, 2, at=1) + enqueue(client, 1, delay=0, unique=None)
+    ids = enqueue(client, 1) + enqueue(client, 2, at=1e9) + enqueue(client, 1, delay=0, unique=None)
 
     run_burst(client, declaring(delay="1h", unique=KEY, unique_for="1d"))
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.work.tasks.journal.calls import append
-from coordq.work.tasks.journal.model import Entry, WriteLabel
+from coordq.work.journal.calls import append
+from coordq.work.journal.model import Entry, WriteLabel
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -67,7 +67,10 @@ def test_all_ready_lists_are_purged(shard: ShardClient) -> None:
 
 def test_an_empty_queue_is_purged_at_once(shard: ShardClient) -> None:
     """An empty queue is no error."""
-    assert shard.purge("never-used") == (0, False)
+    shard.enqueue()
+    shard.purge()
+
+    assert shard.purge() == (0, False)
 
 
 def test_time_limits_are_purged_with_their_tasks(shard: ShardClient) -> None:

@@ -6,12 +6,12 @@ import pytest
 
 from coordq import Flow
 from coordq.base.ids import new_id
+from coordq.work.journal.calls import append, read_page
+from coordq.work.journal.model import Entry, WriteLabel
 from coordq.work.tasks.dead_letters.calls import requeue_tasks
-from coordq.work.tasks.journal.calls import append, read_page
-from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.model import TaskState
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import resolve
+from tests.work.replay.waits.wait_helpers import resolve
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coordq.work.explain._sync.api import explain_task
-from coordq.work.tasks.calls import run_cache
+from coordq.work.journal import run_cache_calls as run_cache
+from coordq.work.journal.calls import read_page
+from coordq.work.journal.model import CANCELLED, SUCCEEDED, WAIT, Entry
 from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.journal.calls import read_page
-from coordq.work.tasks.journal.model import CANCELLED, SUCCEEDED, WAIT, Entry
-from tests.work.handlers.waits.wait_helpers import cached_run, resolve
+from tests.work.replay.waits.wait_helpers import cached_run, resolve
 from tests.work.shard_client import CLAIMANT, ShardClient
 
 pytestmark = pytest.mark.integration

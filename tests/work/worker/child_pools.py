@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 from collections.abc import AsyncIterator
 from concurrent.futures import Future
@@ -11,13 +12,16 @@ from functools import partial
 from typing import Any, Self, cast
 
 from coordq import Agent, Client
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.testing.child_thread import ChildThread
 from coordq.work.process.shutdown import ShutdownStage
 from coordq.work.worker import ipc
+from coordq.work.worker.child.running.suspects import Suspects
 from coordq.work.worker.child_pool import ChildPool
 from coordq.work.worker.child_process import ChildPhase
 from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.suspect_turns import SuspectTurns
 from coordq.work.worker.worker import Worker
 from tests.waiting import wait_until_async
 
@@ -32,6 +36,18 @@ def child_pool_of(engine: AsyncEngine, settings: WorkerSettings, **options: Any)
         on_change=lambda: None,
         **options,
     )
+
+
+def lone_suspects() -> Suspects:
+    """The suspects of a worker's only child, joined to their parent without a socket."""
+    tasks = BackgroundTasks()
+    turns = SuspectTurns(slots=1, tasks=tasks)
+
+    def send(command: ipc.TurnCommand) -> None:
+        tasks.start(suspects.take_turn(command))
+
+    suspects = Suspects(partial(turns.handle, send))
+    return suspects
 
 
 READY: dict[str, Any] = {
@@ -78,6 +94,14 @@ class SilentChild(ChildThread):
             while message := ipc.receive(self._peer):
                 commands.append(message["do"])
         return commands
+
+    async def next_turn(self) -> tuple[int, bool]:
+        """Waits for a `turn`, and returns the suspect's number and whether it is alone."""
+        while True:
+            await wait_until_async(lambda: select.select([self._peer], [], [], 0)[0])
+            message = ipc.receive(self._peer)
+            if message and message["do"] == "turn":
+                return message["number"], message["is_alone"]
 
     async def exit(self, code: int) -> None:
         """Ends, and waits until the parent has noticed."""

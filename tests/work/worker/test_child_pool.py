@@ -33,7 +33,7 @@ def test_command_reaches_child_that_is_being_started(
 ) -> None:
     """Otherwise a worker that is stopped while it starts would end only after its timeout."""
     (tmp_path / "tester.py").write_text(textwrap.dedent(AGENT))
-    settings = WorkerSettings((str(tmp_path / "tester.py"),), redis_url, namespace)
+    settings = WorkerSettings((str(tmp_path / "tester.py"),), url=redis_url, namespace=namespace)
 
     async def run() -> None:
         async def interrupted(*args: Any, **options: Any) -> ChildProcess:

@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.error import HTTPError
@@ -80,76 +80,6 @@ def test_only_the_cause_of_a_killed_container_becomes_a_dead_letter(
         one.id for one in tasks[: cause == "task"]
     ]
     assert sum(view.counters["dead"] for view in client.bus.groups()) == (cause == "message")
-
-
-TAKES_A_TURN = """
-import asyncio, sys
-from coordq.base.background_tasks import BackgroundTasks
-from coordq.work.worker.child.claiming.suspect_turns import SuspectTurns
-
-async def record(is_alone):
-    print("alone" if is_alone else "shared", flush=True)
-
-async def main(fd, shared_crashes, started_ms):
-    turns = SuspectTurns(fd, slots=100, tasks=BackgroundTasks())
-    asyncio.get_running_loop().call_soon(lambda: print("waits", flush=True))
-    async with turns.turn(record, shared_crashes=shared_crashes, started_ms=started_ms):
-        await asyncio.Event().wait()
-
-asyncio.run(main(*map(int, sys.argv[1:])))
-"""
-StartChild = Callable[..., tuple[subprocess.Popen[str], Callable[[], str]]]
-
-
-@pytest.fixture
-def start_child(tmp_path: Path) -> Iterator[StartChild]:
-    """Starts a process whose suspect never ends. Returns it, and a function to read its news."""
-    with ExitStack() as stack:
-        fd = stack.enter_context((tmp_path / "lock").open("w+")).fileno()
-
-        def start(
-            *, shared_crashes: int = 0, started_ms: int = 0
-        ) -> tuple[subprocess.Popen[str], Callable[[], str]]:
-            command = [
-                sys.executable,
-                "-c",
-                TAKES_A_TURN,
-                *map(str, (fd, shared_crashes, started_ms)),
-            ]
-            child = subprocess.Popen(command, pass_fds=[fd], stdout=subprocess.PIPE, text=True)
-            stack.enter_context(child)
-            stack.callback(child.kill)
-            assert child.stdout is not None
-            assert child.stdout.readline() == "waits\n"
-            return child, child.stdout.readline
-
-        yield start
-
-
-def test_a_suspect_stops_being_alone_when_another_child_starts_one(start_child: StartChild) -> None:
-    """One of them could get the whole container killed."""
-    _, read_first = start_child()
-    assert read_first() == "alone\n"
-
-    _, read_second = start_child()
-
-    assert (read_first(), read_second()) == ("shared\n", "shared\n")
-
-
-def test_the_suspect_that_started_last_is_next_in_any_child(start_child: StartChild) -> None:
-    """A killed child gives up its turn. A suspect with too many crashes waits for all others."""
-    holder, read_holder = start_child(shared_crashes=99)
-    assert read_holder() == "alone\n"
-    _, read_worst = start_child(shared_crashes=99, started_ms=3)
-    earlier, read_earlier = start_child(started_ms=1)
-    later, read_later = start_child(started_ms=2)
-
-    holder.kill()
-    assert (read_later(), read_earlier()) == ("alone\n", "shared\n")
-
-    earlier.kill()
-    later.kill()
-    assert read_worst() == "alone\n"
 
 
 @pytest.fixture

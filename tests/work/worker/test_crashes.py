@@ -432,7 +432,7 @@ def test_claim_whose_reply_was_lost_is_released(new_worker: NewWorker, client: C
 def _exists(pid: int) -> bool:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return stat.rpartition(")")[2].split()[0] != "Z"
 

@@ -6,7 +6,7 @@ import pytest
 
 import coordq
 from coordq.errors import FlowNotFound
-from coordq.work.worker.flow_cleanup import delete_expired
+from coordq.work.worker.cleanup import delete_expired
 
 
 async def test_all_expired_flows_are_deleted_and_no_other(url: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 from coordq import Client
 from coordq.errors import WaitTimeout
 from coordq.testing import FakeContext
-from coordq.work.worker.child.main import WAITS_CHECK_S
+from coordq.work.worker.child.containment.stuck_runs import WAITS_CHECK_S
 from coordq.work.worker.child_pool import STUCK_CHILDREN_MAX
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
@@ -20,8 +20,9 @@ from tests.waiting import wait_until
 from tests.work.worker.worker_process import started
 
 IMPATIENT = """
-import sys, coordq
-sys.modules["__main__"].NEIGHBOURS_MAX_S = 1
+import coordq
+from coordq.work.worker.child.containment import stuck_runs
+stuck_runs.NEIGHBOURS_MAX_S = 1
 agent = coordq.Agent("impatient")
 
 @agent.task

@@ -128,7 +128,7 @@ def test_that_thread_does_not_keep_others_from_starting(
 
 
 def test_stop_iteration_in_a_pool_of_its_own_fails_a_task(client: Client) -> None:
-    """In Python 3.11, asyncio never wakes the coroutine that awaits such a call."""
+    """A future cannot hold a StopIteration, so the coroutine that awaits it needs another error."""
     agent = Agent("rows")
 
     @agent.task(max_attempts=1)

@@ -17,7 +17,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Middleware, SyncContext, TaskHandle
 from coordq.errors import TaskCancelled, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay.waits import suspension
+from coordq.work.replay.waits import suspension
 from coordq.work.worker.child.running import run_cache
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -157,7 +157,7 @@ def test_the_timers_and_readers_of_libraries_cause_no_replay(client: Client) -> 
 def test_a_signal_is_not_lost_while_background_work_delays_its_wait(
     client: Client, monkeypatch: pytest.MonkeyPatch, new_worker: Any
 ) -> None:
-    """Without a `ttl`, a signal reaches only the waits that Redis knows of."""
+    """With `ttl=0`, a signal reaches only the waits that Redis knows of."""
     monkeypatch.setattr(suspension, "BUSY_MAX_S", 3600)
     is_sent = threading.Event()
 
@@ -170,7 +170,7 @@ def test_a_signal_is_not_lost_while_background_work_delays_its_wait(
 
     with new_worker(client, agent_with(body)):
         handle = client.tasks.enqueue("job")
-        wait_until(lambda: client.tasks.signal(handle.id, "reply"))
+        wait_until(lambda: client.tasks.signal(handle.id, "reply", ttl=0))
         is_sent.set()
 
         assert handle.result(60) == "reply"

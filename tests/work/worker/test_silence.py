@@ -166,6 +166,25 @@ def test_an_outage_longer_than_a_lease_repeats_no_run(
     assert [handle.describe().crashes for handle in handles] == [0] * 5
 
 
+def test_a_worker_that_was_kept_waiting_takes_nothing_over_for_a_lease(
+    server: Server, client: Client, start: Callable[[str], WorkerProcess]
+) -> None:
+    """An overloaded Redis gets heartbeats but answers late, and the holder may fare no better."""
+    with LossyProxy(server.port) as proxy:
+        worker = start(proxy.url)
+        client.tasks.enqueue("review")
+        held = client.tasks.claim(me="ada", names=["review"], lease=3600)
+        assert held
+        stalled_at = clock.monotonic()
+        proxy.stall()
+        wait_until(lambda: "does not answer" in worker.log(), what="a timeout")
+        held.beat(0.1)
+        proxy.resume()
+
+        wait_until(lambda: "reclaimed 1 claim" in worker.log(), what="the takeover")
+        assert clock.monotonic() > stalled_at + LEASE_S
+
+
 def test_only_runs_that_must_be_alone_stop_before_the_lease_ends(
     server: Server, client: Client, start: Callable[[str], WorkerProcess], tmp_path: Path
 ) -> None:
@@ -284,6 +303,24 @@ def test_a_claim_that_no_child_knows_is_released(
 
     task = handle.describe()
     assert (task.state, task.attempt, task.crashes) == ("ready", 0, 0)
+
+
+def test_a_claim_whose_reply_comes_after_its_release_does_not_run(
+    client: Client, server: Server, new_worker: NewWorker, tmp_path: Path
+) -> None:
+    """A starved child reads its replies late. The task is no longer its own by then."""
+    gate = tmp_path / "gate"
+    gate.touch()
+    with LossyProxy(server.port) as proxy:
+        worker = new_worker(proxy.url, beat_s=0.2, lease_s=2)
+        proxy.stall(str(gate).encode())
+        handle = client.tasks.enqueue("gated", {"path": str(gate)})
+        worker.wait_for("released 1 claim that no child process had received")
+        proxy.resume()
+
+        handle.result(timeout=60)
+
+    assert len(started(gate)) == 1
 
 
 def test_a_lost_claim_is_noticed_although_redis_counts_as_many(

@@ -24,7 +24,7 @@ from tests.lua_keys import lua_key
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
-from tests.work.handlers.deploys.releases import begin
+from tests.work.replay.deploys.releases import begin
 from tests.work.worker.worker_process import WorkerProcess, started
 
 pytestmark = pytest.mark.integration

@@ -7,9 +7,9 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
-from coordq.base import clock
+from coordq.base import clock, settings
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
@@ -38,7 +38,6 @@ from coordq.errors import ClientClosed, Conflict, InvalidOption
 if TYPE_CHECKING:
     from coordq._sync.client import Client
 
-R = TypeVar("R")
 CHECK_EVERY_S: Final = 0.05
 """How often `wait_until_lost` checks whether the leader's term has ended early.
 
@@ -60,12 +59,12 @@ class ConsensusGroup:
         self._runner = runner
         self._address = address
 
-    def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
+    def _on_registry[R](self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
         return self._runner.run(
             lambda stores: work(ReplicatedRegistry(stores.scope(self._address)))
         )
 
-    def _on_store(self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]) -> R:
+    def _on_store[R](self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]) -> R:
         return self._runner.run(lambda stores: work(stores.scope(self._address).store))
 
     def group(self, name: str, *, consensus: str | None = None) -> ConsensusGroup:
@@ -332,10 +331,12 @@ class ConsensusAPI(ConsensusGroup):
     This object owns the connections to the consensus store, which open on first use.
     """
 
-    def __init__(self, url: str | None, redis: RedisURL, timeout_s: float = 10.0) -> None:
+    def __init__(
+        self, url: str | None, redis: RedisURL, timeout_s: float = 10.0, *, uses_redis: bool = False
+    ) -> None:
         namespace = redis.namespace
         address = ScopeAddress(url or OWN_REDIS, f"{namespace}/user/", timeout_s)
-        super().__init__(ConsensusRunner(redis), address)
+        super().__init__(ConsensusRunner(redis, url if uses_redis else None), address)
         internal = ScopeAddress(url, f"{namespace}/internal/", timeout_s)
         self._internal = ConsensusGroup(self._runner, internal)
         """The consensus group for coordq's internal data.
@@ -347,7 +348,7 @@ class ConsensusAPI(ConsensusGroup):
     def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
-        return cls(client.consensus_url, client.engine.address)
+        return cls(client.consensus_url, client.engine.address, uses_redis=True)
 
     def close(self) -> None:
         """Resigns from all elections and disconnects. Later calls raise ClientClosed."""
@@ -377,7 +378,9 @@ def connect_consensus(
         InvalidOption: The timeout is not a positive duration (`invalid-time`).
     """
     redis = parse(namespace=namespace)
-    return ConsensusAPI(configured_consensus_url(url), redis, arguments.request_seconds(timeout))
+    timeout_s = arguments.request_seconds(timeout)
+    uses_redis = settings.get("URL") is not None
+    return ConsensusAPI(configured_consensus_url(url), redis, timeout_s, uses_redis=uses_redis)
 
 
 class LeaderTerm:

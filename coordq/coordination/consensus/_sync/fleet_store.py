@@ -21,7 +21,7 @@ import secrets
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.consensus.model import (
@@ -33,7 +33,7 @@ from coordq.coordination.consensus.model import (
 from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import chunks
 from coordq.engine.redis_errors import wrong_store
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
@@ -50,7 +50,6 @@ from coordq.fleet.supervisor.stored_settings import (
 )
 from coordq.fleet.topology.calls import get_topology
 
-T = TypeVar("T")
 TIMEOUT_S: Final = 5.0
 TRIES: Final = 50
 """How many times to try a change that collides with other changes, before raising Conflict."""
@@ -82,7 +81,7 @@ class FleetStore:
         self._on_store = run
         self.timeout_s = timeout_s
 
-    def run(self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, T]]) -> T:
         """Runs work on the consensus store."""
         result: T = self._on_store(work)
         return result
@@ -230,8 +229,7 @@ class FleetStore:
         return True
 
     def _copied_overrides(self) -> dict[str, str]:
-        stored = scan_pairs(self._engine, 0, "HSCAN", keys.agent_overrides(self._root))
-        return {name: text.decode(errors="replace") for name, text in stored.items()}
+        return scan_pairs(self._engine, 0, "HSCAN", keys.agent_overrides(self._root))
 
     @property
     def _root(self) -> str:
@@ -260,16 +258,14 @@ class FleetStore:
 
 def _topology_in_redis(engine: Engine) -> StoredTopology:
     """Reads the topology without parsing it, so that a corrupt topology can still be replaced."""
-    raw: Call[Any] = replace(get_topology(), read=lambda reply: reply)
-    version, at_ms, *texts = engine.run(raw)
-    who, why, text = (field.decode(errors="replace") for field in texts)
+    version, at_ms, who, why, text = engine.run(get_topology().with_reader(list))
     return StoredTopology(version, count_or_zero(at_ms), text, who, why, "as in the store")
 
 
 def _overrides_of_agents(engine: Engine) -> dict[str, str]:
     agents = engine.run(get_agents(live=False))
     records = agents.records.items()
-    return {name: record.overrides.decode(errors="replace") for name, record in records if record}
+    return {name: record.overrides for name, record in records if record}
 
 
 def _with_epoch(settings: StoredSettings, epoch: int | None) -> StoredSettings:

@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
@@ -22,7 +22,6 @@ from coordq.coordination.consensus.model import store_replaced
 from coordq.coordination.consensus.store_url import StoreURL, parse_address
 from coordq.errors import NoMajority, StoreAccessDenied, UnsafeServer, suppress_errors
 
-T = TypeVar("T")
 REQUEST_TIMEOUT_MIN_S: Final = 0.2
 REQUEST_TIMEOUT_MAX_S: Final = 5.0
 KEEP_TIMEOUT_S: Final = 1.0
@@ -105,7 +104,7 @@ class EtcdEndpoints:
         self._attempt_permits = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
         """Limits concurrent requests, so that a burst of calls does not cause timeouts."""
 
-    async def run(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+    async def run[T](self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
         """Calls `attempt(address)` until it succeeds. Raises NoMajority after `timeout_s`."""
         failures: dict[str, EtcdRequestFailed] = {}
         deadline = clock.monotonic() + timeout_s
@@ -138,7 +137,7 @@ class EtcdEndpoints:
             url=self.url.shown,
         )
 
-    async def run_on_any(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+    async def run_on_any[T](self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
         """Like `run`, but also asks all etcd members in parallel if the current member is slow.
 
         Use this for reads that a single member can answer. `run` is unreliable for such reads

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.base import clock
 from coordq.coordination.consensus.etcd.endpoints import NO_ANSWER, OTHER_CLUSTER, EtcdEndpoints
@@ -33,7 +33,6 @@ from coordq.errors import (
     UnsafeServer,
 )
 
-T = TypeVar("T")
 POLL_S: Final = 0.2
 PROBE_S: Final = 2.0
 _UNHEALTHY: Final = "unhealthy cluster"
@@ -297,7 +296,7 @@ class EtcdMembers:
             _log.warning("The learner %s", change.waits_for)
 
 
-async def _until_answered(ask: Callable[[str], Awaitable[T]], address: str) -> T:
+async def _until_answered[T](ask: Callable[[str], Awaitable[T]], address: str) -> T:
     """Retries a request after each timeout, so that a slow member is not reported as down."""
     while True:
         try:

@@ -281,7 +281,7 @@ class EtcdStore:
                     address, "/v3/kv/range", request, needs_leader=True
                 )
             answer = True
-        except (EtcdRequestFailed, TimeoutError):
+        except EtcdRequestFailed, TimeoutError:
             answer = False
         self._member_checks[address] = (clock.monotonic() + WATCH_CHECK_S, answer)
         return answer

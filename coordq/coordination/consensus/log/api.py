@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
@@ -18,8 +18,6 @@ from coordq.coordination.consensus.runner import AsyncConsensusRunner
 from coordq.coordination.consensus.store_connections import ScopeAddress
 from coordq.errors import InvalidInput, InvalidOption
 
-R = TypeVar("R")
-
 
 class AsyncConsensusLog:
     """A totally ordered log of JSON values, numbered from 1. Created by `client.consensus.log`."""
@@ -29,7 +27,7 @@ class AsyncConsensusLog:
         self._address = address
         self.name = name
 
-    async def _run(self, work: Callable[[LogRows], Coroutine[Any, Any, R]]) -> R:
+    async def _run[R](self, work: Callable[[LogRows], Coroutine[Any, Any, R]]) -> R:
         return await self._runner.run(
             lambda stores: work(stores.log(self._address, self.name).rows)
         )

@@ -64,7 +64,7 @@ class LogBounds(NamedTuple):
 
     def merge(self, other: LogBounds) -> LogBounds:
         """Returns the field-wise maximum of both bounds."""
-        return LogBounds(*map(max, self, other))
+        return LogBounds(*map(max, self, other, strict=True))
 
     def encode(self) -> bytes:
         """Serializes the bounds as JSON for the consensus store."""

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from coordq.base import features
 from coordq.base.durations import Duration, as_seconds
@@ -34,6 +34,8 @@ from coordq.coordination.memory.model import (
     MemoryEntry,
     MemoryPage,
     MemoryStats,
+    comparable_text,
+    former_id,
     new_entry,
 )
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
@@ -80,12 +82,12 @@ from coordq.engine.call import Call, chunks
 from coordq.engine.sync_concurrency import per_loop, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
+    Conflict,
     CoordqError,
     NotFound,
     ReadOnly,
     RedisFull,
     Refused,
-    is_error,
     suppress_errors,
 )
 from coordq.fleet.agents._sync import track_record_cache
@@ -109,7 +111,6 @@ RECORDS_PAGE: Final = 200
 _log = logging.getLogger("coordq")
 
 
-T = TypeVar("T")
 EXPORT_PAGE: Final = 500
 
 
@@ -189,7 +190,7 @@ class MemoryAPI(APIBase):
 
         Adding a duplicate increments the existing entry's `count`, merges the tags, and keeps the
         higher importance and the later expiry. Entries are duplicates if they have the same type,
-        scope and data, and their content differs at most in case and whitespace.
+        scope and data, and their content differs at most in the whitespace between words.
 
         Args:
             type: One of working, episodic, semantic, procedural, refinement_trace and
@@ -221,30 +222,34 @@ class MemoryAPI(APIBase):
             data=data,
             author=self._agent,
         )
-        return self._store(calls.add(entry, ttl=ttl))
-
-    def _store(self, call: Call[T]) -> T:
-        added = self._with_room(call)
-        if isinstance(added, AddedEntry) and self._mover.is_overdue(added):
-            self._mover.make_room()
+        _, added = self._store(entry, partial(calls.add, ttl=ttl))
         return added
 
-    def _with_room(self, call: Call[T]) -> T:
-        """Runs a call, making room and retrying if the memory is full.
+    def _store[T](self, entry: MemoryEntry, call_for: Callable[..., Call[T]]) -> tuple[str, T]:
+        """Runs the call that stores an entry. Returns the entry's ID and the call's result.
 
-        First moves entries out of Redis and retries. If the memory is still full, evicts entries of
-        the tenant that uses the most space, and retries once more.
+        An entry that 0.5.0 or earlier has stored keeps its ID, so that it is not stored twice.
         """
+        old_id = former_id(entry)
+        try:
+            added = self._with_room(call_for(entry, former_id=old_id))
+        except Conflict as error:
+            if "has_former_id" not in error.facts:
+                raise
+            with suppress(NotFound):
+                old = self._cold.get(old_id)
+                if comparable_text(old.content) == comparable_text(entry.content):
+                    entry = replace(entry, id=old_id)
+            added = self._with_room(call_for(entry))
+        if isinstance(added, AddedEntry) and self._mover.is_overdue(added):
+            self._mover.make_room()
+        return entry.id, added
+
+    def _with_room[T](self, call: Call[T]) -> T:
+        """Runs a call. If the memory is full, moves entries to the cold tier and tries again."""
         with suppress_errors("memory-full"):
             return self._engine.run(call)
         self._mover.make_room()
-        try:
-            return self._engine.run(call)
-        except Refused as error:
-            facts = error.facts
-            if not is_error(error, "memory-full") or "scope" not in facts:
-                raise
-            self._mover.evict_for(facts["scope"], facts["size"], facts["tier"])
         return self._engine.run(call)
 
     def get(self, entry_id: str, /) -> MemoryEntry:
@@ -385,7 +390,7 @@ class MemoryAPI(APIBase):
         )
         requested = {"importance": importance, "tags": tags, "ttl": ttl}
         kept = [name for name, value in requested.items() if value is None]
-        added = self._store(calls.supersede(old, entry, ttl, kept))
+        _, added = self._store(entry, partial(calls.supersede, old, ttl=ttl, kept=kept))
         self._mover.update_row(old.id)
         return added
 
@@ -990,15 +995,16 @@ class MemoryAPI(APIBase):
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
             known = "supersede" if successor in newer else "keep"
-            result = self._store(calls.import_entry(entry, known))
+            entry_id, result = self._store(entry, partial(calls.import_entry, known=known))
             if isinstance(result, AddedEntry) and (successor is None or successor in newer):
-                newer.add(entry.id)
+                newer.add(entry_id)
             if result == "cold":
                 try:
-                    self.get(entry.id)
+                    self.get(entry_id)
                 except NotFound:  # The cold store was lost, so the entry's content is missing.
-                    result = self._store(calls.import_entry(entry, "replace"))
-            stored_as[name] = successor if result == "expired" else entry.id
+                    call_for = partial(calls.import_entry, known="replace")
+                    _, result = self._store(replace(entry, id=entry_id), call_for)
+            stored_as[name] = successor if result == "expired" else entry_id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1
         return counts

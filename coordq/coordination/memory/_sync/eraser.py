@@ -78,9 +78,8 @@ class MemoryEraser:
             self._engine.run(forget_summary(task_id, version))
 
 
-def _with_earlier_versions(states: Mapping[str, bytes], where: RowFilter) -> list[str]:
-    pairs = ((entry_id.encode(), state) for entry_id, state in states.items())
-    entries = read_each("memory entry", entry_from_state, pairs)
+def _with_earlier_versions(states: Mapping[str, str], where: RowFilter) -> list[str]:
+    entries = read_each("memory entry", entry_from_state, states.items())
     ids = {entry.id for entry in entries if where.accepts(entry)}
     while earlier := {entry.id for entry in entries if entry.superseded_by in ids} - ids:
         ids |= earlier

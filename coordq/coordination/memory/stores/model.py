@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from coordq.base.vectors import dot_products
 from coordq.coordination.memory.model import MemoryEntry
 
 COLUMNS: Final = (
@@ -154,7 +153,8 @@ def rank_by_cosine(rows: Iterable[MemoryRow], query: bytes) -> list[tuple[Memory
     # Score each stored row by its best passage. `matrix` has one vector for each passage, and
     # `starts` has the index of each row's first passage.
     starts = np.cumsum([0, *(len(row.vector) // (4 * size) for row in usable)])[:-1]
-    best = np.maximum.reduceat(dot_products(matrix, asked).max(axis=0), starts)
+    # Unlike a matrix product, `vecdot` starts no threads.
+    best = np.maximum.reduceat(np.vecdot(matrix, asked).max(axis=0), starts)
     valid = [hit for hit in zip(usable, best.tolist(), strict=True) if math.isfinite(hit[1])]
     return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))
 

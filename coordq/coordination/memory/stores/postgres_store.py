@@ -13,7 +13,7 @@ import struct
 from array import array
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg.adapt import Dumper
@@ -35,7 +35,6 @@ from coordq.coordination.memory.stores.model import (
 from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
-T = TypeVar("T")
 TIMEOUT_S: Final = 10.0
 INDEXED_DIMENSIONS_MAX: Final = 4000
 """The most dimensions that pgvector can index. Longer vectors are searched by a full scan."""
@@ -249,7 +248,7 @@ class PostgresStore:
             self._connection.close()
         self._connection = None
 
-    def _run(self, work: Callable[[_PostgresConnection], T], *, writes: bool = False) -> T:
+    def _run[T](self, work: Callable[[_PostgresConnection], T], *, writes: bool = False) -> T:
         """Runs a transaction, and retries it if the server had closed the cached connection.
 
         If a transaction fails, the threads that were waiting for the connection raise the same
@@ -276,7 +275,7 @@ class PostgresStore:
             store=self.shown,
         )
 
-    def _transaction(self, work: Callable[[_PostgresConnection], T], *, writes: bool) -> T:
+    def _transaction[T](self, work: Callable[[_PostgresConnection], T], *, writes: bool) -> T:
         db = self._connection or self._connect()
         self._begin(db, "READ COMMITTED" if writes else "REPEATABLE READ")
         # Serialize the writers. Otherwise, `put` could miss a tombstone that `forget` is writing,
@@ -323,7 +322,7 @@ def _options(url: str) -> dict[str, Any]:
     """
     try:
         options: dict[str, Any] = {**_DEFAULTS, **conninfo_to_dict(url)}
-    except (psycopg.Error, ValueError):
+    except psycopg.Error, ValueError:
         options = {}
     host, port, name, user = (options.get(part, "") for part in ("host", "port", "dbname", "user"))
     misplaced = "@" in host + name or "password=" in (host + name + user).lower()

@@ -21,9 +21,8 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet
 
-from coordq.base import clock
+from coordq.base import clock, features
 from coordq.base.process_local import ProcessLock
-from coordq.base.vectors import dot_products
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
@@ -290,6 +289,7 @@ def _before_fork() -> None:
     Unlike `_check_fork`, this hook can wait for other threads to finish their SQLite calls.
     """
     held = _forking.held = ExitStack()
+    held.enter_context(features.loading.get())  # Every fork takes this lock first.
     held.enter_context(_stores_lock.get())
     for store in list(_stores):
         held.enter_context(store.paused())
@@ -503,7 +503,8 @@ class VectorCache:
         for numbers in blocks:
             block = floats[: len(numbers)]
             np.copyto(block, numbers)
-            products.append(dot_products(block, query))
+            # Unlike a matrix product, `vecdot` starts no threads.
+            products.append(np.vecdot(block, query))
         owners = np.concatenate(keys)
         cosines = np.concatenate(products) * np.concatenate(scales)
         starts = np.flatnonzero(np.diff(owners, prepend=0))

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from coordq.base.untrusted_data import read_each
-from coordq.coordination.memory.calls import SHARD, encode_body, read_state
+from coordq.coordination.memory.calls import BYTES_MAX, SHARD, TIER_MAX, encode_body, read_state
 from coordq.coordination.memory.model import MemoryEntry, StoredEntry
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.coordination.memory.tiers.retention import is_near_limit
+from coordq.engine.call import Call, NamedArguments, as_text, named_call, read_into
 
 BATCH: Final = 50
 """The maximum number of entries that one call changes."""
@@ -37,8 +38,8 @@ class TierStatus:
     """Nonzero if the fleet uses the memory."""
     warm: int
     """The number of warm entries."""
-    dropped: int
-    """The number of cold entries that were deleted because there is no store."""
+    size_bytes: int
+    """The size of the hot and warm entries."""
     used_bytes: int
     limit_bytes: int
     """The memory's share of Redis's maxmemory, or 0 if that is not set."""
@@ -48,20 +49,23 @@ class TierStatus:
         """Whether the fleet has a cold store outside Redis."""
         return self.identity not in {"", IN_REDIS}
 
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether the memory is close to a limit at which it rejects new entries."""
+        limits = (self.warm, TIER_MAX), (self.size_bytes, BYTES_MAX)
+        if is_near_limit(self.used_bytes, self.limit_bytes):
+            return True
+        return any(used > 0.75 * limit for used, limit in limits)
+
 
 def tier_status() -> Call[TierStatus]:
     """Reads which cold store the fleet uses, the current time, and the size of the warm tier."""
-
-    def read_reply(reply: list[Any]) -> TierStatus:
-        identity, shown = (text.decode(errors="replace") for text in reply[:2])
-        return TierStatus(identity, shown, *reply[2:])
-
-    return Call("memory/tier_status", SHARD, (), read_reply)
+    return Call("memory/tier_status", SHARD, (), read_into(TierStatus))
 
 
-def entry_from_state(entry_id: bytes, state: bytes) -> MemoryEntry:
+def entry_from_state(entry_id: str, state: str) -> MemoryEntry:
     """Builds an entry with empty content from its metadata string. Raises ValueError."""
-    return MemoryEntry(entry_id.decode(), "", **read_state(state))
+    return MemoryEntry(entry_id, "", **read_state(state))
 
 
 def list_states(after: bytes) -> Call[tuple[bytes, Sized]]:
@@ -70,14 +74,14 @@ def list_states(after: bytes) -> Call[tuple[bytes, Sized]]:
     The reply is (next cursor, entries). The cursor is b"" once there are no more entries.
     """
 
-    def read_row(entry_id: bytes, state: bytes, size: int) -> tuple[MemoryEntry, int]:
+    def read_row(entry_id: str, state: str, size: int) -> tuple[MemoryEntry, int]:
         return entry_from_state(entry_id, state), size
 
     def read_reply(rows: list[Any]) -> tuple[bytes, Sized]:
         last_id = rows[-1][0] if rows else b""
-        return last_id, read_each("memory entry", read_row, rows)
+        return last_id, read_each("memory entry", read_row, as_text(rows))
 
-    return Call("memory/list_states", SHARD, (after,), read_reply)
+    return Call("memory/list_states", SHARD, (after,), read_reply, raw=True)
 
 
 def bind_store(epoch: str, expected: str, identity: str, shown: str) -> Call[bool]:

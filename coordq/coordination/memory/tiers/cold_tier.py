@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
@@ -25,7 +25,7 @@ from coordq.coordination.memory.tiers.calls import BATCH, IN_REDIS, TierStatus
 from coordq.engine import dry_run, keys
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Argument
+from coordq.engine.call import Argument, as_dict, as_text
 from coordq.errors import (
     ColdStoreUnreachable,
     InvalidSetting,
@@ -34,7 +34,6 @@ from coordq.errors import (
     suppress_errors,
 )
 
-T = TypeVar("T")
 STORE_ERRORS: Final = (ColdStoreUnreachable, WrongColdStore, InvalidSetting)
 TOMBSTONE_MS: Final = 600_000
 """The minimum time that Redis keeps a forgotten entry's tombstone.
@@ -63,7 +62,7 @@ class ColdTier:
     def _chosen(self) -> ChosenStore:
         return choose_store(self._engine.address)
 
-    async def blocking(self, function: Callable[..., T], *args: object) -> T:
+    async def blocking[T](self, function: Callable[..., T], *args: object) -> T:
         """Runs a blocking function in a thread."""
         return await run_in_thread(partial(function, *args))
 
@@ -154,8 +153,8 @@ class ColdTier:
     async def states(self, ids: Sequence[bytes]) -> list[MemoryEntry]:
         """Returns the given entries as Redis knows them, with metadata but no content."""
         states = await self.command("HMGET", memory_keys.memory_known, *ids) if ids else []
-        known = [(entry_id, state) for entry_id, state in zip(ids, states, strict=True) if state]
-        return read_each("memory entry", tier_calls.entry_from_state, known)
+        known = [[entry_id, state] for entry_id, state in zip(ids, states, strict=True) if state]
+        return read_each("memory entry", tier_calls.entry_from_state, as_text(known))
 
     async def page(self, after_id: str, limit: int, where: RowFilter) -> list[MemoryRow]:
         """Returns the next page of cold store rows, ordered by ID. Rows may be out of date."""
@@ -202,7 +201,7 @@ class ColdTier:
         return read_each(
             "memory tombstone",
             lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
-            zip(reply[::2], reply[1::2], strict=True),
+            as_dict(reply).items(),
         )
 
     async def embed_some(self, embedder: MemoryEmbedder) -> set[str]:
@@ -220,9 +219,8 @@ class ColdTier:
         if shown != IN_REDIS:
             return shown
         return (
-            f"Redis, which keeps {self.limits.cold:,} cold entries or "
-            f"{self.limits.cold_bytes >> 20} MiB and then deletes the weakest ({status.dropped:,} "
-            f"so far). To keep all, give clients and supervisors {ENV_VAR}=postgres://..."
+            "Redis, which has room for a limited number. For more, give clients and supervisors "
+            f"{ENV_VAR}=postgres://..."
         )
 
     def close(self) -> None:

@@ -15,17 +15,12 @@ from typing import Final, NamedTuple
 
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.scopes import tenant_of
+from coordq.engine.codes import MEMORY
 
 HALF_LIFE_MS: Final = 7 * 86_400_000
 """The time in which an entry's `strength` halves, if the entry was added once and never used."""
 WARM_STRENGTH: Final = 0.05
 """An entry becomes cold when its `strength`, a decaying importance, falls below this value."""
-STATE_BYTES: Final = 220
-TEXT_BYTES: Final = 600
-"""Redis's overhead in bytes for the key that holds an entry's content.
-
-STATE_BYTES is the overhead for the entry's metadata. Both must match lua/memory/lib/memory.lua.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,20 +53,14 @@ def strength(entry: MemoryEntry, now_ms: int) -> float:
     return entry.importance * math.exp2(-max(0, now_ms - entry.used_ms) / half_life_ms(entry))
 
 
-def owner_of(scope: str) -> str:
-    """Returns the owner whose space usage a scope counts toward: "tenant <name>" or "the fleet"."""
-    tenant = tenant_of(scope)
-    return f"tenant {tenant}" if tenant else "the fleet"
-
-
 def surplus(
     sized: Iterable[tuple[MemoryEntry, int]], now_ms: int, max_entries: int, max_bytes: int
 ) -> list[MemoryEntry]:
-    """Returns the entries to remove so that the rest fit `max_entries` and `max_bytes`.
+    """Returns the entries to move out so that the rest fit `max_entries` and `max_bytes`.
 
-    `sized` pairs each entry with its size in bytes. The tenant with the highest usage loses entries
-    first, starting with the entry of lowest `strength`. The entry to evict first comes last in the
-    result.
+    `sized` pairs each entry with its size in bytes. The entries of the tenant with the highest
+    usage move first, starting with the entry of lowest `strength`. The entry to move first comes
+    last in the result.
     """
     in_bytes = list(sized)
     too_large = _entries_over_limit(max_bytes, in_bytes, now_ms)
@@ -95,29 +84,6 @@ def _entries_over_limit(
     return leaving
 
 
-def entries_to_evict(
-    owner: str, needed: int, amounts: list[tuple[MemoryEntry, int]], now_ms: int
-) -> list[MemoryEntry]:
-    """Chooses entries to evict from a full memory, so that the tenant `owner` can add more.
-
-    `needed` is the amount of space that `owner` needs. For fairness, another tenant loses an entry
-    only if that tenant still uses at least as much space as `owner` afterwards.
-
-    If possible, an extra 1% of the total is freed, so that the next few additions need no eviction.
-    Returns [] if not enough can be freed.
-    """
-    own = sum(amount for entry, amount in amounts if owner_of(entry.scope) == owner)
-    wanted = needed + sum(amount for _, amount in amounts) // 100
-    leaving = []
-    freed = 0
-    for candidate in _eviction_order(amounts, now_ms):
-        if freed >= wanted or candidate.held - candidate.amount < own + max(needed, freed):
-            break
-        leaving.append(candidate.entry)
-        freed += candidate.amount
-    return leaving if freed >= needed else []
-
-
 class _EvictionCandidate(NamedTuple):
     entry: MemoryEntry
     amount: int
@@ -139,7 +105,7 @@ def _eviction_order(
     held: Counter[str] = Counter()
     candidates = []
     for entry, amount in strongest_first:
-        owner = owner_of(entry.scope)
+        owner = tenant_of(entry.scope)
         held[owner] += amount
         candidates.append(_EvictionCandidate(entry, amount, held[owner]))
     return sorted(candidates, key=lambda candidate: candidate.held)[::-1]
@@ -152,5 +118,5 @@ def is_near_limit(used_bytes: int, limit_bytes: int) -> bool:
 
 def warm_room(sized: Iterable[tuple[MemoryEntry, int]], used_bytes: int, limit_bytes: int) -> int:
     """Returns how many bytes the warm tier may use so that 30% of `limit_bytes` stays free."""
-    warm = sum(size + TEXT_BYTES for entry, size in sized if entry.tier == "warm")
+    warm = sum(size + MEMORY.TEXT_BYTES for entry, size in sized if entry.tier == "warm")
     return round(0.7 * limit_bytes) - (used_bytes - warm)

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import logging
 import re
-from collections import Counter, OrderedDict
+from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
+
+from cachetools import FIFOCache
 
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.coordination.memory.model import MemoryEntry
@@ -33,6 +35,7 @@ from coordq.coordination.memory.work_history.task_summaries import OUTCOMES, sum
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
+from coordq.engine.codes import TASKS
 from coordq.errors import InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.selection import update_directory
@@ -50,8 +53,6 @@ ENTRIES_PER_CALL: Final = 16
 A batch can exceed this number, because events arrive in groups of up to 64, and a group is never
 split across batches.
 """
-STREAM_MAX: Final = 8192
-"""The length at which the event stream is trimmed. It must match lua/lib/event.lua."""
 ATTEMPTS_MAX: Final = 20
 """How many of the latest attempts a refinement trace lists."""
 RETRIED_MAX: Final = 10_000
@@ -84,7 +85,7 @@ class EventRecorder:
         self._directory = directory
         self._counts = counts
         self._runs = OpenRuns()
-        self._attempts: OrderedDict[str, dict[int, dict[str, Any]]] = OrderedDict()
+        self._attempts: FIFOCache[str, dict[int, dict[str, Any]]] = FIFOCache(RETRIED_MAX)
         """The attempts of unfinished tasks, by task ID and task version.
 
         A `refinement_trace` entry lists a task's attempts, but the task record keeps only the last
@@ -104,7 +105,7 @@ class EventRecorder:
         has_more = len(page) == STREAM_PAGE
         if page and page[0][0] == cursor:
             del page[0]  # Skip the entry at the cursor, which has already been recorded.
-        elif page and cursor and await self._command("XLEN") >= STREAM_MAX:
+        elif page and cursor and await self._command("XLEN") >= TASKS.EVENT_ENTRIES_MAX:
             self._counts["gaps"] += 1
             _log.warning("shard %d dropped events before they were kept in memory", self._shard)
         self._cursor = await self._record(cursor, page) if page else cursor
@@ -200,8 +201,6 @@ class EventRecorder:
         if event.kind in OUTCOMES:
             ended = self._attempts.pop(event.subject)
             return [ended[version] for version in sorted(ended) if version <= event.version]
-        if len(self._attempts) > RETRIED_MAX:
-            self._attempts.popitem(last=False)
         return []
 
 

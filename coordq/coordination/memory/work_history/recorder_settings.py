@@ -19,7 +19,7 @@ from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import count_or_zero, read_each, read_ms
 from coordq.coordination.memory import calls
 from coordq.coordination.memory.model import MemoryEntry
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, as_dict, as_text, named_call
 from coordq.errors import InvalidOption, Refused
 from coordq.fleet.agents.track_record import TrackRecord
 
@@ -48,20 +48,19 @@ def get_settings() -> Call[RecorderSettings]:
 
     def read(reply: Any) -> RecorderSettings:
         flat_fields, flat_cursors, has_entries, now_ms = reply
-        fields = dict(zip(flat_fields[::2], flat_fields[1::2], strict=True))
-        cursors = dict(zip(flat_cursors[::2], flat_cursors[1::2], strict=True))
+        fields = as_dict(as_text(flat_fields))
         active = bool(fields or has_entries)
-        head_start_ms = count_or_zero(fields.pop(b"head-start", b"").partition(b" ")[2])
+        head_start_ms = count_or_zero(fields.pop("head-start", "").partition(" ")[2])
         rules = read_each("memory rule", _read_rule, sorted(fields.items()))
-        return RecorderSettings(rules, head_start_ms, cursors, active, now_ms)
+        return RecorderSettings(rules, head_start_ms, as_dict(flat_cursors), active, now_ms)
 
-    return Call("work_history/get_settings", 0, (), read)
+    return Call("work_history/get_settings", 0, (), read, raw=True)
 
 
-def _read_rule(_: bytes, value: bytes) -> tuple[int, MemoryRule]:
+def _read_rule(_: str, value: str) -> tuple[int, MemoryRule]:
     from coordq.coordination.memory.work_history.model import make_rule
 
-    since, _, text = value.partition(b" ")
+    since, _, text = value.partition(" ")
     return read_ms(since), make_rule(**read_json(text))
 
 
@@ -112,15 +111,16 @@ def record(
     StaleEpoch.
     """
 
-    def read(reply: bytes) -> bool:
-        if reply == b"full":
+    def read(reply: str) -> bool:
+        if reply == "full":
             raise Refused(
-                "Task events cannot be recorded yet, because the warm tier of the memory is full. "
-                "Check that the cold store works, or record fewer events.",
+                "Task events cannot be recorded yet, because the memory has no room for the "
+                "entries of its rules. Forget entries, delete a rule, or use a cold store such as "
+                "Postgres and check that it works.",
                 code="memory-full",
                 tier="warm",
             )
-        return reply == b"ok"
+        return reply == "ok"
 
     lines = "\n".join(f"{run.agent} {run.task} {run.last_ms} {run.outcomes}" for run in runs)
     added = (value for entry in entries for value in calls.add(entry).args)

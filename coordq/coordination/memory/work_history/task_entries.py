@@ -23,7 +23,7 @@ from coordq.coordination.memory.work_history.model import (
 )
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.secret_arguments import names_in_headers
 
 PART_MAX: Final = 500
 """How many characters of a task's error, arguments and result are copied into an entry."""

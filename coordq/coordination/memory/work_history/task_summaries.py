@@ -86,7 +86,7 @@ async def ended_version(engine: AsyncEngine, task_id: str) -> int | None:
     """Returns the task's version if it has succeeded or failed, or else None."""
     try:
         task: Task = (await engine.run(get_task(task_id))).task
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return None
     return task.version if task.state.value in OUTCOMES else None
 
@@ -102,9 +102,9 @@ async def without_forgotten(engine: AsyncEngine, ended: list[MemoryEntry]) -> li
     return kept
 
 
-def _read_summary(field: str, value: bytes) -> MemoryEntry:
+def _read_summary(field: str, value: str) -> MemoryEntry:
     agent, name, outcome = field.split(" ")
-    ms, rest = value.split(b" ", 1)
+    ms, rest = value.split(" ", 1)
     kind, _, tenant = outcome.partition("@")
     *texts, version = read_json(rest)
     task_id, queue, text = check_shape(texts, [str])

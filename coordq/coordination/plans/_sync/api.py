@@ -202,8 +202,8 @@ class PlansAPI(APIBase):
         """
         cursor = first_cursor(name, self._shards)
         key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
-        plan_id = self._engine.execute(cursor.shard, "HGET", key, "id")
-        cursor = replace(cursor, id=(plan_id or b"").decode(errors="replace"))
+        plan_id = self._engine.execute_text(cursor.shard, "HGET", key, "id")
+        cursor = replace(cursor, id=plan_id or "")
         self._engine.run(calls.delete(cursor))
         while self._engine.run(free_plan_results(cursor.shard)):
             pass

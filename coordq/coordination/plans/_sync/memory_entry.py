@@ -22,7 +22,7 @@ from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, sn
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans._sync.plan_copy import read_copy
 from coordq.coordination.plans.tasks._sync.driver_handover import last_driver
-from coordq.engine.call import NamedArguments, named_call
+from coordq.engine.call import NamedArguments, as_text, named_call
 from coordq.engine.sync_engine import Engine
 
 ITEMS_BYTES_MAX: Final = 256_000
@@ -99,10 +99,11 @@ def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
             "room": room,
             "forgotten": surplus,
         }
-        surplus = engine.run(named_call("plans/record_snapshot", SHARD, args, list))
+        call = named_call("plans/record_snapshot", SHARD, args, list[bytes], raw=True)
+        surplus = engine.run(call)
         if not surplus:
             return
         for row in surplus:
             entry_id, _, _ = row.partition(b" ")
-            engine.run(forget(entry_id.decode(errors="replace")))
+            engine.run(forget(as_text(entry_id)))
         new_row = ""

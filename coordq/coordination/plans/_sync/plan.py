@@ -16,7 +16,7 @@ from dataclasses import replace
 from datetime import datetime
 from textwrap import shorten
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coordq.base import clock
 from coordq.base.durations import Duration
@@ -74,8 +74,6 @@ from coordq.work.tasks.options.builtin_names import check_not_reserved
 from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.options.table import PRIORITIES
 from coordq.work.tasks.options.values import to_unix_ms
-
-R = TypeVar("R")
 
 
 class Plan(PlanView, APIBase):
@@ -204,7 +202,7 @@ class Plan(PlanView, APIBase):
         """
         return ItemTasks(self._engine, self.name, self._replicator.exchange.cursor.shard)
 
-    def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    def _call[R](self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._replicator.check_open()
         return result_of(self._plans.thread.submit(work))
 

@@ -17,10 +17,10 @@ from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.forecast import forecast_item, with_task
 from coordq.coordination.plans.tasks.item_updates import copy_task, is_followed, late_edits
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
-from coordq.engine import keys
+from coordq.engine.codes import PLANS
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.work.flows.status.critical_path import read_durations
+from coordq.work.flows._sync.lookup import read_durations
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.crdt.replica import Replica
@@ -61,7 +61,7 @@ class PlanCopy(PlanView):
         known = {conflict.id for conflict in reported}
         found = run_in_thread(self.conflicts)
         unreported = [conflict for conflict in found if conflict.id not in known]
-        return (reported + unreported)[-storage.CONFLICTS_KEPT :]
+        return (reported + unreported)[-PLANS.CONFLICTS_KEPT :]
 
 
 def read_copy(engine: Engine, name: str) -> PlanCopy:
@@ -99,8 +99,7 @@ def read_progress(
     """Returns a plan's progress, forecast from its tasks, past durations and item estimates."""
     items = plan.to_dict()
     now_ms = clock.redis_now_ms()
-    flat = engine.execute(shard, "HGETALL", keys.task_durations(keys.root(engine.namespace, shard)))
-    durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
+    durations_ms = read_durations(engine, shard)
     forecasts = {}
     for key, item in items.items():
         task = tasks.get(key)

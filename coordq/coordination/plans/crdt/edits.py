@@ -204,7 +204,7 @@ def invalid(item: str, field: str, value: object, wanted: str) -> InvalidInput:
     """The error for a value that a field cannot take."""
     try:
         shown = repr(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         shown = f"this {type(value).__name__}"
     return InvalidInput(
         f"{field!r:.60} of {item!r} cannot take {shown:.60}: give {wanted}.",

@@ -212,7 +212,7 @@ class PlanGeneration:
                 try:
                     parse = _parse_entry_cached if len(text) <= _SHORT_EDIT else _parse_entry
                     entry = parse(position, text)
-                except (ValueError, TypeError):
+                except ValueError, TypeError:
                     refused += 1
                 else:
                     self._apply(entry)

@@ -2,7 +2,9 @@
 
 An editor *holds* an item if it is that item's running task, or the agent that has claimed it. When
 the editor reopens a direct or indirect input of an item that it holds, that item and the items
-between the two are reopened in the same edit. Otherwise a rejected review would count as done.
+between the two are reopened in the same edit. Otherwise a rejected review would count as done. So
+are the parallel items that lead to the same later item, or a merge would rest on a review of the
+old build.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ def resolve_reopening(
     inputs = reachable(held, graph.inputs_of)
     sent_back = reopened & inputs
     removed = {write.item for write in writes if write.removes_item}
-    between = (dependents & (inputs | held)) - statuses.keys() - removed
+    later = reachable(held, graph.dependents_of)
+    parallel = reachable(sent_back, graph.dependents_of) & reachable(later, graph.inputs_of)
+    between = ((dependents & (inputs | held)) | parallel) - statuses.keys() - removed
 
     completed = [write for write in writes if write.field != "reason" or write.item not in reopened]
     for item in sorted(reopened):

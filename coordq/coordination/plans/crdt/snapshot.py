@@ -8,10 +8,9 @@ from hashlib import blake2b
 from typing import Final
 
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import check_shape
+from coordq.base.untrusted_data import check_shape, reading
 from coordq.coordination.plans.crdt.edits import is_json, to_json
 from coordq.coordination.plans.model import PlanConflict
-from coordq.errors import UnrecognizedData
 
 _UNPACKED_MAX: Final = 512 * 1024 * 1024
 _HEADER: Final = {
@@ -75,12 +74,8 @@ class PlanSnapshot:
 
 def read_snapshot(data: bytes | None) -> PlanSnapshot:
     """Parses the output of `pack`. Empty data gives an empty plan. Raises UnrecognizedData."""
-    try:
+    with reading("The snapshot of a plan", "Restore it, or delete the plan."):
         return _unpack(data) if data else PlanSnapshot()
-    except (ValueError, TypeError, zlib.error) as error:
-        raise UnrecognizedData(
-            f"The snapshot of a plan is damaged: {error}. Restore it, or delete the plan."
-        ) from None
 
 
 def _unpack(data: bytes) -> PlanSnapshot:

@@ -19,7 +19,7 @@ from typing import Final
 from coordq.base import clock, metrics
 from coordq.base.ids import new_id
 from coordq.coordination.plans import calls
-from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
+from coordq.coordination.plans.calls import DeltaPage, PlanOptions
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import (
@@ -28,6 +28,7 @@ from coordq.coordination.plans.replication.stored_plan import (
     write_conflict,
 )
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import PLANS
 from coordq.errors import NotFound
 
 REPORT_PAGE: Final = 100
@@ -204,7 +205,7 @@ class ReplicaSync:
             self.losses += 1
             _log.warning("Redis has lost edits of plan %s; they are sent again", in_redis.name)
         # If Redis has lost the whole plan, this replica restores it from its own state.
-        if self.cursor.snapshot_id and not in_redis.snapshot_id and in_redis.last == START:
+        if self.cursor.snapshot_id and not in_redis.snapshot_id and in_redis.last == PLANS.START:
             await storage.store_snapshot(self._engine, in_redis, new_id(), self.replica.snapshot())
         stored = await storage.load(self._engine, in_redis)
         if stored.cursor.snapshot_id != self.cursor.snapshot_id:

@@ -11,7 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -32,7 +32,6 @@ from coordq.errors import (
     RedisUnreachable,
 )
 
-R = TypeVar("R")
 BATCH_PAUSE_MAX_S: Final = 0.05
 SEALED_PAUSE_S: Final = 0.02
 RETRY_S: Final = 0.5
@@ -162,7 +161,7 @@ class Replicator:
         # Ignore rejected writes, so that conflicts can still be listed. Raise only if an agent's
         # edits remain unsent. Unsent edits that merely copy task state do not matter, because any
         # replica can recreate them.
-        except (ReadOnly, RedisFull, RedisAccessDenied):
+        except ReadOnly, RedisFull, RedisAccessDenied:
             if self.replica.unsent and not self.replica.only_follows_tasks:
                 raise
 
@@ -225,7 +224,7 @@ class Replicator:
         self._edited.set()
         self._changed.set()
 
-    async def _run_locked(self, operation: Callable[[], Awaitable[R]]) -> R:
+    async def _run_locked[R](self, operation: Callable[[], Awaitable[R]]) -> R:
         """Runs `operation` while holding the lock that protects `self.exchange`.
 
         Afterwards, wakes the callers that wait for changes to the plan. Also wakes the background

@@ -14,10 +14,10 @@ from coordq.coordination.plans.model import PlanConflict, plan_not_found
 from coordq.coordination.plans.replication.stored_plan import StoredPlan, read_conflict
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import PLANS
 from coordq.errors import UnrecognizedData
 
 CHUNK_BYTES: Final = 256 * 1024
-CONFLICTS_KEPT: Final = 1000
 
 
 async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
@@ -59,7 +59,7 @@ async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
 async def read_conflicts(engine: AsyncEngine, cursor: PlanCursor) -> list[PlanConflict]:
     """Reads the conflicts that replicas have reported, oldest first."""
     key = plan_keys.plan_conflicts(keys.root(engine.namespace, cursor.shard), cursor.name)
-    texts = await engine.execute(cursor.shard, "LRANGE", key, -CONFLICTS_KEPT, -1)
+    texts = await engine.execute(cursor.shard, "LRANGE", key, -PLANS.CONFLICTS_KEPT, -1)
     return read_each("conflict", read_conflict, zip(texts))
 
 

@@ -51,11 +51,6 @@ class _TaskEntry(NamedTuple):
             (self.id, self.name, str(self.estimate_ms), *self.field_hashes, self.incarnation)
         )
 
-    @classmethod
-    def decode(cls, stored: bytes) -> _TaskEntry:
-        task_id, name, estimate_ms, *hashes, incarnation = stored.decode().split(" ")
-        return cls(task_id, name, read_ms(estimate_ms), tuple(hashes), incarnation)
-
 
 class _TaskState(NamedTuple):
     """A task's state, from its record, or from its outcome once the record has expired."""
@@ -82,15 +77,15 @@ def start_task(
     )
 
     def read(reply: Any) -> EnqueueResult:
-        if reply[0] == b"no-plan":
-            raise _plan_deleted(plan)
-        if reply[0] == b"no-item":
-            raise item_not_found(start.item)
-        if reply[0] == b"reordered":
-            raise PlanReorderedError
-        if reply[0] == b"started":
-            task_id = reply[1].decode(errors="replace")
-            return EnqueueResult(task_id, created=task_id == request.id)
+        match reply:
+            case ["no-plan", *_]:
+                raise _plan_deleted(plan)
+            case ["no-item", *_]:
+                raise item_not_found(start.item)
+            case ["reordered", *_]:
+                raise PlanReorderedError
+            case ["started", task_id, *_]:
+                return EnqueueResult(task_id, created=task_id == request.id)
         return enqueue.read(reply)
 
     own_ttl = "1" if start.has_own_ttl else ""
@@ -111,12 +106,13 @@ def detach(shard: int, plan: str, item: str, task_id: str | bytes, *, removed: b
 def get_tasks(shard: int, plan: str, items: Sequence[str]) -> Call[list[ItemTask]]:
     """Reads the tasks of up to 100 items. Unreadable tasks are logged and skipped."""
     read = partial(read_each, "task of item", partial(_read_task, shard))
-    return Call("plan_tasks/get", shard, (plan, *items), read)
+    return Call("plan_tasks/get", shard, (plan, *items), read, raw=True)
 
 
 def _read_task(shard: int, item: bytes, *row: bytes) -> ItemTask:
     stored_entry, outcome, record, reported, due_ms, cost = row
-    entry = _TaskEntry.decode(stored_entry)
+    task_id, name, estimate_ms, *hashes, incarnation = stored_entry.decode().split(" ")
+    entry = _TaskEntry(task_id, name, read_ms(estimate_ms), tuple(hashes), incarnation)
     if not is_id(entry.id) or shard_of(entry.id) != shard:
         raise ValueError("it names no task of the plan's shard")
     state = _read_record(record) if record else _read_outcome(outcome)
@@ -148,7 +144,7 @@ def _read_record(record: bytes) -> _TaskState:
 
 
 def _read_outcome(outcome: bytes) -> _TaskState:
-    """Reads what `store_plan_outcome` in lua/tasks/lib/finalize_task.lua has written."""
+    """Reads what `on_end` in lua/plan_tasks/lib/plan_hooks.lua has written."""
     if not outcome:  # the task was deleted before it ended
         return _TaskState("cancelled", worker=None)
     state, worker = outcome.decode().split(" ")
@@ -192,7 +188,7 @@ def finish(shard: int, plan: str, driver_id: str, changes: int) -> Call[bool]:
 def _read_changes(plan: str, expected_driver: str, reply: Any) -> int:
     if not reply:
         raise _plan_deleted(plan)
-    driver_id = reply[0].decode(errors="replace")
+    driver_id = reply[0]
     if driver_id != expected_driver:
         raise driven_by(plan, driver_id)
     return int(reply[1])

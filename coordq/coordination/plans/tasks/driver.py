@@ -37,7 +37,7 @@ from coordq.errors import (
     TaskFailed,
     suppress_errors,
 )
-from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.replay.errors.final_errors import mark_final
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.options.table import PRIORITIES

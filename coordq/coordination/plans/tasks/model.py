@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
+from coordq.engine.codes import PLAN_TASK
 from coordq.work.tasks.progress import Progress
 
 ItemTaskStatus = Literal["queued", "running", "blocked", "done", "failed", "cancelled"]
@@ -37,7 +38,7 @@ ENDED_STATUSES: Final = ("done", "failed", "cancelled")
 HELD_STATUSES: Final = ("running", "blocked")
 FREE_STATUSES: Final = ("todo", "queued")
 """The statuses of an item that has not been claimed, or whose claim was released."""
-CLAIM_TASK: Final = "plan-item"
+CLAIM_TASK: Final = PLAN_TASK.ITEM
 """The name of the placeholder task that represents a claimed item. No worker runs it."""
 RESTRICTED_EDITOR: Final = "restricted-editor"
 """The name of the plan's register that names the last restricted token that has edited the plan."""

@@ -41,7 +41,7 @@ from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import merge_options
 from coordq.work.tasks.result_refs import FROM
 from coordq.work.tasks.results.completion import result_of
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -8,28 +8,19 @@ from typing import Final
 from coordq.base.names import check_name
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import keys
-from coordq.errors import UnsafeServer
 
-_FIRST_MAJOR_VERSION: Final = 7
 _COMMANDS: Final = ("xadd", "xread", "xrange", "time", "client|setname", "cluster|slots")
 
 
 def judge_acl(
-    name: str, *, namespace: str, group: str, password: str, server_version: str, database: int = 0
+    name: str, *, namespace: str, group: str, password: str, database: int = 0
 ) -> list[str]:
     """Returns the ACL SETUSER command as a list. The password appears only as a hash.
 
-    Raises InvalidInput (invalid-name), UnsafeServer (server-too-old).
+    Raises InvalidInput (invalid-name).
     """
     check_name("judge", name)
     check_name("group", group)
-    if int(server_version.partition(".")[0]) < _FIRST_MAJOR_VERSION:
-        raise UnsafeServer(
-            f"Redis {server_version} cannot let a user read a key without letting it write there, "
-            "so a judge could erase the messages of the others. Use Redis 7 or newer, or Valkey.",
-            code="server-too-old",
-            version=server_version,
-        )
     root = keys.root(namespace, 0)
     words = [
         *("ACL", "SETUSER", f"judge+{namespace}+{group}+{name}", "reset", "resetchannels", "on"),

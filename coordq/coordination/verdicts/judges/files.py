@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from coordq.base.file_reader import read_bytes
+from coordq.base.file_reader import read_text
 from coordq.coordination.verdicts.protocol.judge_list import JudgeList, invalid_list
 from coordq.coordination.verdicts.protocol.signing_key import SEED_BYTES, SigningKey, invalid_key
 from coordq.errors import InvalidInput, NotFound
 
-_KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
+_KEY_PREFIX: Final = "coordq-ed25519-private-key:"
 """This prefix prevents a private key from being mistaken for a public key."""
 
 
@@ -28,7 +28,7 @@ def create_key(path: str | Path) -> SigningKey:
     seed = secrets.token_bytes(SEED_BYTES)
     key = SigningKey(seed)
     try:
-        _write(path, _KEY_PREFIX + seed.hex().encode(), mode=0o600, put=os.link)
+        _write(path, (_KEY_PREFIX + seed.hex()).encode(), mode=0o600, put=os.link)
     except OSError as error:
         raise invalid_key(
             f"No key was written to {path}: {error.strerror}. Name a new file."
@@ -41,21 +41,23 @@ def read_key(path: str | Path) -> SigningKey:
 
     Raises InvalidInput (invalid-signing-key) if the file is invalid or open to other users.
     """
-    if _KEY_PREFIX.decode() in str(path):
+    if _KEY_PREFIX in str(path):
         raise invalid_key("A private key was given in place of a path. Name its file.")
     try:
         with Path(path).expanduser().open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            match = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
+            match = re.fullmatch(_KEY_PREFIX + r"([0-9a-f]{64})", read_text(file).strip())
     except OSError as error:
         raise invalid_key(
             f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one."
         ) from error
+    except ValueError:
+        match = None
     if match is None:
         raise invalid_key(f"{path} is not a private key. `coordq judges key` makes one.")
     if mode & 0o077:
         raise invalid_key(f"Other users have access to the key {path}. Run: chmod 600 {path}")
-    return SigningKey(bytes.fromhex(match[1].decode()))
+    return SigningKey(bytes.fromhex(match[1]))
 
 
 def read_judge_list(path: str | Path, operator_public_key: str | None = None) -> JudgeList:
@@ -64,15 +66,15 @@ def read_judge_list(path: str | Path, operator_public_key: str | None = None) ->
     Raises NotFound (judge-not-found) and InvalidInput (invalid-judge-list).
     """
     try:
-        data = read_bytes(Path(path).expanduser())
-    except FileNotFoundError as error:
-        raise NotFound(
-            f"There is no list of judges at {path}. `coordq judges create` makes one.",
-            code="judge-not-found",
-        ) from error
-    except (OSError, ValueError) as error:
-        raise invalid_list(f"The list of judges {path} cannot be read: {error}.") from error
-    return JudgeList.decode(data, operator_public_key)
+        text = read_text(Path(path).expanduser())
+    except ValueError as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            raise NotFound(
+                f"There is no list of judges at {path}. `coordq judges create` makes one.",
+                code="judge-not-found",
+            ) from error
+        raise invalid_list(f"The list of judges {path}: {error}.") from error
+    return JudgeList.decode(text.encode(), operator_public_key)
 
 
 def write_judge_list(path: str | Path, judge_list: JudgeList) -> None:

@@ -19,8 +19,8 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options.spec import TaskSpec
-from coordq.work.tasks.values import ambiguous_values
-from coordq.work.tasks.values.type_codec import compile_arguments, compile_result
+from coordq.work.values import ambiguous_values
+from coordq.work.values.type_codec import compile_arguments, compile_result
 from coordq.work.worker.child.running.executor import Executor
 
 _log: Final = logging.getLogger("coordq.verdicts")
@@ -109,7 +109,7 @@ class JudgeHandlers:
             args = {**read_json(decision.arguments), **extra_args}
             readings = args.pop(ambiguous_values.HEADER, None)
             encoded = canonical_json(args)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             _log.warning("task %s: its arguments are not a JSON object", decision.request_id)
             return None
         headers = {ambiguous_values.HEADER: str(readings)} if readings else {}

@@ -263,7 +263,7 @@ class BreakersAPI(APIBase):
             with skip_replica_wait():  # A missing replica would use up the time limit.
                 with time_limit(REPORT_TIMEOUT_S):
                     reply = self._engine.run(call)
-        except (ReadOnly, RedisUnreachable, TimeoutError):
+        except ReadOnly, RedisUnreachable, TimeoutError:
             with state.lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet
 
 from coordq.base import tracing
@@ -53,6 +54,7 @@ from coordq.fleet.bus.subscriptions.received_messages import consumer_group, new
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 from coordq.fleet.bus.sync_reply_waiter import ReplyWaiter
 from coordq.fleet.topology.access import AccessView
+from coordq.work.handlers.repeats import Outgoing, may_be_in_task, outgoing
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.question_cycle import order_resource
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
@@ -62,8 +64,17 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.routed_message import RoutedSendResult
     from coordq.fleet.routing._sync.api import RoutingAPI
 
-T = TypeVar("T")
 CHANNELS_PAGE: Final = 500
+
+
+def _outgoing(
+    items: Sequence[Item], envelope: dict[str, Any], *, once: object, causal: CausalContext | None
+) -> Outgoing[Item] | None:
+    """Finds the messages that an earlier run of the calling task has published."""
+    # A causal context has to see each of its messages, or later ones would not depend on them.
+    if causal is not None or not may_be_in_task():
+        return None
+    return outgoing(items, partial(publishing.describe_message, shared=envelope | {"once": once}))
 
 
 class BusAPI(APIBase):
@@ -139,11 +150,26 @@ class BusAPI(APIBase):
             RedisUnreachable: Redis cannot be reached.
             Refused: `sender` is an agent that may not send to the receiver (`topology-denied`).
         """
-        if dry_run.current():  # Report success, so that the dry run continues past this call.
-            return PublishResult(envelope.get("id") or new_id(), receivers=1)
         policy = publishing.overflow_policy(on_full, timeout)
         if once is not False:
             policy = publishing.publish_once(policy, once, envelope.get("id"))
+        call = _outgoing([(topic, body)], envelope, once=once, causal=causal)
+        if call is None:
+            return self._publish_one(topic, body, envelope, policy, causal)
+        results = [self._publish_one(topic, body, envelope, policy, causal) for _ in call.positions]
+        published: PublishResult = call.complete(results, PublishResult)[0]
+        return published
+
+    def _publish_one(
+        self,
+        topic: str,
+        body: Any,
+        envelope: dict[str, Any],
+        policy: OverflowPolicy,
+        causal: CausalContext | None,
+    ) -> PublishResult:
+        if dry_run.current():  # Report success, so that the dry run continues past this call.
+            return PublishResult(envelope.get("id") or new_id(), receivers=1)
         if topology_check.needs_topology_check(topic, envelope):
             envelope = self._check_topology(topology_check.allowed, topic, envelope)
         with tracing.sending("publish", topic) as add_to_span:
@@ -177,14 +203,17 @@ class BusAPI(APIBase):
         """
         policy = publishing.overflow_policy(on_full, timeout)
         items = list(items)
+        if call := _outgoing(items, envelope, once=False, causal=causal):
+            items = call.new(items)
         if topology_check.any_needs_check(items, envelope):
             items = self._check_topology(topology_check.all_allowed, items, envelope)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, envelope)
             add_to_span(messages)
-            return self._publish(messages, policy, causal)
+            results = self._publish(messages, policy, causal)
+        return call.complete(results, PublishResult) if call else results
 
-    def _check_topology(self, check: Callable[..., T], *args: object) -> T:
+    def _check_topology[T](self, check: Callable[..., T], *args: object) -> T:
         """Calls `check` with the agents' topology and `args`, and returns the result.
 
         Raises Refused (topology-denied) if the topology forbids the message.
@@ -523,7 +552,8 @@ class BusAPI(APIBase):
                 new group uses 5.
             ordered: Delivers the messages of a topic one at a time, in order.
             idle_timeout: How many seconds messages may wait without any consumer before a
-                supervisor deletes the group, or 0 for no limit. A new group uses one day.
+                supervisor deletes the group, and makes them dead letters. 0 means no limit. By
+                default the group stays, but after a day it stops blocking a full topic.
             order: "causal" makes this the only consumer of the group. Each message then arrives
                 after the messages that it depends on, which publishers declare with `causal=`.
             causal_timeout: How many seconds a message waits for its dependencies (5 by default).
@@ -640,15 +670,14 @@ class BusAPI(APIBase):
             InvalidInput: A topic or pattern is not valid (`invalid-topic`).
             InvalidOption: An argument is not valid.
         """
-        capacity = self._engine.run(
-            queries.set_channel_capacity(0, channel, entries=max_entries, max_bytes=max_bytes)
+        set_capacity = partial(
+            queries.set_channel_capacity, entries=max_entries, max_bytes=max_bytes
         )
+        capacity = self._engine.run(set_capacity(0, channel))
+        # Copy the result to the other shards, since the caller may have left out one limit.
+        both = {"entries": capacity.max_entries, "max_bytes": capacity.max_bytes}
         for shard in range(1, self._shards):
-            self._engine.run(
-                queries.set_channel_capacity(
-                    shard, channel, entries=capacity.max_entries, max_bytes=capacity.max_bytes
-                )
-            )
+            self._engine.run(set_capacity(shard, channel, **both))
         return capacity
 
     def channel_capacities(self) -> list[ChannelCapacity]:

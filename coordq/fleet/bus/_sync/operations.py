@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 from uuid import uuid4
 
@@ -22,7 +23,7 @@ from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
-from coordq.fleet.bus.calls.queries import ChannelLag, ChannelView, GroupView
+from coordq.fleet.bus.calls.queries import ChannelView, GroupView
 from coordq.fleet.bus.channel import check_group, mailbox, shard_of_channel
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import (
@@ -45,8 +46,7 @@ _FIRST_CHANNEL: Final = f"{BUS_CLEANUP.CHANNELS}0"
 
 def add_group(engine: Engine, group: ConsumerGroup, *, only_new: bool = False) -> None:
     """Creates or changes a consumer group on all shards."""
-    for shard in range(engine.shards):
-        engine.run(consumer_group.subscribe(shard, group, only_new=only_new))
+    engine.run_on_shards(consumer_group.subscribe, group, only_new=only_new)
 
 
 def add_session_mailbox(engine: Engine, name: str) -> None:
@@ -56,8 +56,7 @@ def add_session_mailbox(engine: Engine, name: str) -> None:
     used it.
     """
     group = ConsumerGroup(mailbox(name))
-    for shard in range(engine.shards):
-        engine.run(consumer_group.subscribe(shard, group, only_new=True, for_session=True))
+    engine.run_on_shards(consumer_group.subscribe, group, only_new=True, for_session=True)
 
 
 def delete_group(engine: Engine, name: str) -> None:
@@ -66,10 +65,7 @@ def delete_group(engine: Engine, name: str) -> None:
     Raises NotFound (group-not-found).
     """
     check_group(name)
-    existed = False
-    for shard in range(engine.shards):
-        existed |= engine.run(consumer_group.unsubscribe(shard, name))
-    if not existed:
+    if not any(engine.run_on_shards(consumer_group.unsubscribe, name)):
         raise _unknown(name)
     detach_removed_groups(engine)
 
@@ -106,10 +102,7 @@ def with_lags(engine: Engine, views: Sequence[GroupView], name: str = "") -> lis
 
     If `name` is given, only that group's lag is read.
     """
-    lags: list[ChannelLag] = []
-    for shard in range(engine.shards):
-        lags += engine.run(queries.get_group_lags(shard, name))
-    return queries.add_lags(views, lags)
+    return queries.add_lags(views, chain(*engine.run_on_shards(queries.get_group_lags, name)))
 
 
 def full_channels(engine: Engine) -> list[ChannelView]:
@@ -243,7 +236,7 @@ def _waits_in_cycle(engine: Engine, channel: str) -> bool:
         return False
     try:
         return engine.run(find_channel_cycle(message.channel, channel))
-    except (Refused, RedisUnreachable):
+    except Refused, RedisUnreachable:
         return False  # The check is best effort, so assume that there is no deadlock.
 
 

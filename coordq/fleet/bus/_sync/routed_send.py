@@ -52,9 +52,8 @@ class RoutedSend:
         """The final result, or None while sending is still in progress."""
         self._directory = context.directory
         self._breakers = context.breakers
-        self._router = context.router.current
+        self._router = context.router
         self._topology = topology
-        self._fallback = request.fallback or self._router.fallback or ""
         self._sent: list[RoutedMessage] = []
         self._skipped: dict[str, str] = {}
         self._scores: dict[str, float] = {}
@@ -87,7 +86,7 @@ class RoutedSend:
                 self._send(candidate, decision)
         if len(self._sent) < self.request.top and self._may_have_more_candidates(decision):
             done = self._done
-            self.among = [name for name in self._router.routes if name not in done]
+            self.among = [name for name in self._router.current.routes if name not in done]
             if self.among:
                 return
         if not self._sent:
@@ -104,6 +103,10 @@ class RoutedSend:
         self.result = RoutedSendResult(
             sent=tuple(self._sent), fallback=not scores, skipped=skipped, decision=decision
         )
+
+    @property
+    def _fallback(self) -> str:
+        return self.request.fallback or self._router.current.fallback or ""
 
     @property
     def _done(self) -> set[str]:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from coordq.base.durations import as_seconds
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number, whole
+from coordq.base.untrusted_data import none_if_damaged
 from coordq.engine.call import Call, NamedArguments, chunks, named_call
 from coordq.errors import InvalidOption, invalid_time
 from coordq.fleet.bus.channel import PATTERNS_MAX, check_group
@@ -36,9 +38,6 @@ LEASE_S: Final = 30.0
 CHANNELS_MAX: Final = 64
 """The maximum number of channels that one `acquire_exclusive_consumer` call checks."""
 # Whether a channel has more messages for a group. See lua/bus/acquire_exclusive_consumer.lua.
-NOTHING: Final = 0
-UNREAD: Final = 1
-LATER: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +64,11 @@ class ConsumerGroup(JSONFields):
     ephemeral: bool = False
     """Whether the group is removed a minute after its last consumer was active."""
     abandon_s: float = 86_400.0
-    """The group is removed if it has messages and no consumer for this time; 0 means never."""
+    """How long messages may wait without a consumer, or 0 for no limit.
+
+    With the default, the group then stops blocking a full topic. With another value, it is removed.
+    In both cases, the messages that it gives up become dead letters.
+    """
 
     def __post_init__(self) -> None:
         check_group(self.name)
@@ -127,24 +130,22 @@ def explicit_settings(options: dict[str, Any]) -> tuple[int, ...]:
     )
 
 
-def read_group(name: str, text: bytes) -> ConsumerGroup | None:
+@none_if_damaged
+def read_group(name: str, text: str) -> ConsumerGroup:
     """Parses a value of the hash bus:groups. Returns None if the value is malformed."""
-    words = text.decode(errors="replace").split(" ")
-    try:
-        visibility, deliveries, ordered, ephemeral, abandon, _ = map(int, words[:6])
-        group = ConsumerGroup(
-            name,
-            visibility_s=visibility / 1000,
-            max_deliveries=deliveries,
-            ordered=ordered == 1,
-            ephemeral=ephemeral == 1,
-            abandon_s=abandon / 1000,
-        )
-        # Set the patterns directly, to skip the constructor's PATTERNS_MAX check. A stored group
-        # may exceed that limit, because it combines the patterns of all its consumers.
-        object.__setattr__(group, "patterns", tuple(map(check_pattern, words[6:])))
-    except ValueError:
-        return None
+    words = text.split(" ")
+    visibility, deliveries, ordered, ephemeral, abandon, _ = map(int, words[:6])
+    group = ConsumerGroup(
+        name,
+        visibility_s=visibility / 1000,
+        max_deliveries=deliveries,
+        ordered=ordered == 1,
+        ephemeral=ephemeral == 1,
+        abandon_s=abandon / 1000,
+    )
+    # Set the patterns directly, to skip the constructor's PATTERNS_MAX check. A stored group may
+    # exceed that limit, because it combines the patterns of all its consumers.
+    object.__setattr__(group, "patterns", tuple(map(check_pattern, words[6:])))
     return group
 
 
@@ -193,8 +194,7 @@ class ExclusiveConsumerReply(NamedTuple):
     remaining: dict[str, int]
     """What the consumer has yet to receive from each channel.
 
-    The values are NOTHING, UNREAD (new messages) and LATER (messages that await redelivery or are
-    held by another consumer).
+    The values are BUS.HAS_ALL, BUS.HAS_UNREAD and BUS.COMES_LATER.
     """
 
 
@@ -209,16 +209,10 @@ def acquire_exclusive_consumer(
 
     def read(reply: Any) -> ExclusiveConsumerReply:
         other, *coming = reply
-        return ExclusiveConsumerReply(
-            other.decode(errors="replace"), dict(zip(channels, coming, strict=False))
-        )
+        return ExclusiveConsumerReply(other, dict(zip(channels, coming, strict=False)))
 
-    return Call(
-        "bus/acquire_exclusive_consumer",
-        shard,
-        (group, consumer, round(lease_s * 1000), *channels),
-        read,
-    )
+    args: tuple[str | int, ...] = (group, consumer, round(lease_s * 1000), *channels)
+    return Call("bus/acquire_exclusive_consumer", shard, args, read)
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,8 +258,5 @@ def cleanup(
 
 def _read_page(reply: Any) -> BusCleanupPage:
     cursor, groups, *counts = reply
-    removed_groups = tuple(
-        RemovedGroup(name.decode(), reason.decode(), messages)
-        for name, reason, messages in chunks(groups, 3)
-    )
-    return BusCleanupPage(cursor.decode(errors="replace"), removed_groups, *counts)
+    removed_groups = tuple(starmap(RemovedGroup, chunks(groups, 3)))
+    return BusCleanupPage(cursor, removed_groups, *counts)

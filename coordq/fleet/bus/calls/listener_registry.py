@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Any, Final, Literal, NamedTuple
+from functools import partial
+from typing import Final, Literal, NamedTuple
 
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import read_each
 from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, encode_group
 
@@ -98,9 +98,7 @@ def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -
     Returns the groups that could not be renewed this way. Call `register_listeners` for them.
     """
     args = (worker, *(word for version in versions for word in (version.group, version.id)))
-    return Call(
-        "bus/renew_listeners", shard, args, lambda reply: {group.decode() for group in reply}
-    )
+    return Call("bus/renew_listeners", shard, args, set)
 
 
 def retire_group(shard: int, group: str, successor: str) -> Call[str]:
@@ -115,7 +113,7 @@ def retire_group(shard: int, group: str, successor: str) -> Call[str]:
     - "moving": some messages have moved to the successor. Call again for the rest.
     - "gone": the group no longer exists.
     """
-    return Call("bus/retire_group", shard, (group, successor), bytes.decode)
+    return Call("bus/retire_group", shard, (group, successor), str)
 
 
 def get_listeners(
@@ -126,17 +124,14 @@ def get_listeners(
     Args:
         restarting: Also append the versions that a worker ran in the last ten minutes.
     """
-    return Call("bus/get_listeners", shard, (group, int(restarting)), _read_versions)
+    args = (group, int(restarting))
+    read = partial(read_each, "version of listeners", _read_version)
+    return Call("bus/get_listeners", shard, args, lambda texts: read(zip(texts, strict=True)))
 
 
-def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
-    versions = []
-    for text in reply:
-        with suppress(*READ_ERRORS):
-            _, listeners_json, *_ = text.split(b"\n")  # `GroupVersion.text` defines this format.
-            listeners = [
-                RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
-                for route, kind, patterns in read_json(listeners_json)
-            ]
-            versions.append(listeners)
-    return versions
+def _read_version(text: str) -> list[RegisteredListener]:
+    _, listeners_json, *_ = text.split("\n")  # `GroupVersion.text` defines this format.
+    return [
+        RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
+        for route, kind, patterns in read_json(listeners_json)
+    ]

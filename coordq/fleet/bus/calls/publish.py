@@ -10,8 +10,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Argument, Call, NamedArguments, named_call, paged
+from coordq.base.untrusted_data import none_if_damaged
+from coordq.engine.call import Argument, Call, NamedArguments, as_text, named_call, paged
 from coordq.engine.codes import REPLY_FIELD
 from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
@@ -96,7 +96,7 @@ def publish(
             replies += [PublishReply(message.id, 0, full=True) for message in run[taken:]]
         return replies
 
-    return paged("bus/publish", shard, args, read)
+    return paged("bus/publish", shard, args, read, raw=True)
 
 
 def find_channel_cycle(source: str, target: str) -> Call[bool]:
@@ -192,19 +192,19 @@ def read_replies(streams: Any) -> dict[str, Reply | None]:
     return {entry_id.decode(): read_reply(fields) for entry_id, fields in entries}
 
 
-def read_reply(fields: list[bytes]) -> Reply | None:
+@none_if_damaged
+def read_reply(fields: list[bytes]) -> Reply:
     """Decodes an entry of a reply stream. Returns None if the entry is malformed."""
-    try:
-        values = dict(zip(map(bytes.decode, fields[::2]), fields[1::2], strict=True))
-        return Reply(
-            request_id=values[REPLY_FIELD.REQUEST].decode(),
-            number=int(values[REPLY_FIELD.NUMBER]),
-            kind=values[REPLY_FIELD.KIND].decode(),
-            sender=values[REPLY_FIELD.SENDER].decode(),
-            body=bodies.load(values[REPLY_FIELD.BODY]),
-            group=values.get(REPLY_FIELD.GROUP, b"").decode(),
-            delivery=values.get(REPLY_FIELD.DELIVERY, b"").decode(),
-            question=values.get(REPLY_FIELD.QUESTION, b"").decode(),
-        )
-    except READ_ERRORS:
-        return None
+    raw = dict(zip(as_text(fields[::2]), fields[1::2], strict=True))
+    body = bodies.load(raw.pop(REPLY_FIELD.BODY))
+    texts = {name: as_text(value) for name, value in raw.items()}
+    return Reply(
+        request_id=texts[REPLY_FIELD.REQUEST],
+        number=int(texts[REPLY_FIELD.NUMBER]),
+        kind=texts[REPLY_FIELD.KIND],
+        sender=texts[REPLY_FIELD.SENDER],
+        body=body,
+        group=texts.get(REPLY_FIELD.GROUP, ""),
+        delivery=texts.get(REPLY_FIELD.DELIVERY, ""),
+        question=texts.get(REPLY_FIELD.QUESTION, ""),
+    )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names, pluralize
-from coordq.engine.call import Call, paged
+from coordq.engine.call import Call, as_dict, chunks, paged
 from coordq.engine.codes import MEMBERSHIP
 from coordq.errors import CoordqError, InvalidOption
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
@@ -149,28 +150,24 @@ def list_channels(
     shard: int, *names: str, offset: int = 0, limit: int = 500
 ) -> Call[list[ChannelView]]:
     """Lists a page of channels, most recently used first, or only the channels in `names`."""
-
-    def read(reply: Any) -> list[ChannelView]:
-        _, rows = reply
-        return [_read_channel(shard, row) for row in rows]
-
-    return paged("bus/list_channels", shard, (" ".join(names), offset, limit), read)
+    args = (" ".join(names), offset, limit)
+    read = partial(_read_channel, shard)
+    return paged("bus/list_channels", shard, args, lambda reply: list(map(read, reply[1])))
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
     name, used, *numbers, groups, full_ms, is_full, lags = reply
-    group_names = [group.decode(errors="replace") for group in groups[::2]]
-    memberships = zip(group_names, groups[1::2], strict=True)
-    active = {group for group, state in memberships if state == MEMBERSHIP.ACTIVE.encode()}
-    behind = [(group, lag) for group, lag in zip(group_names, lags, strict=False) if lag]
+    memberships = as_dict(groups)
+    active = {group for group, state in memberships.items() if state == MEMBERSHIP.ACTIVE}
+    behind = [(group, lag) for group, lag in zip(memberships, lags, strict=False) if lag]
     behind.sort(key=lambda pair: (-pair[1], pair[0]))
     counts = dict(zip(_COUNT_FIELDS, map(count_or_zero, numbers), strict=True))
     return ChannelView(
-        name=name.decode(errors="replace"),
+        name=name,
         shard=shard,
         used_ms=round(float(used)),
         groups=tuple(sorted(active)),
-        leaving=tuple(sorted(set(group_names) - active)),
+        leaving=tuple(sorted(memberships.keys() - active)),
         full_ms=count_or_zero(full_ms),
         is_full=is_full == 1,
         lags=dict(behind),
@@ -191,15 +188,12 @@ def _read_groups(reply: Any) -> list[GroupView]:
 
 def _read_group_view(reply: Any) -> GroupView | None:
     name, text, unread_streams, in_flight, counters, consumers = reply
-    group = read_group(name.decode(errors="replace"), text)
+    group = read_group(name, text)
     if group is None:
         return None
-    values = dict(zip(counters[::2], counters[1::2], strict=True))
-    seen = {
-        consumer.decode(errors="replace"): round(float(seen_ms))
-        for consumer, seen_ms in zip(consumers[::2], consumers[1::2], strict=True)
-    }
-    counts = {counter: count_or_zero(values.get(counter.encode())) for counter in COUNTERS}
+    values = as_dict(counters)
+    seen = {consumer: round(float(seen_ms)) for consumer, seen_ms in as_dict(consumers).items()}
+    counts = {counter: count_or_zero(values.get(counter)) for counter in COUNTERS}
     return GroupView(group, unread_streams, in_flight, counts, seen)
 
 
@@ -238,11 +232,11 @@ def get_group_lags(shard: int, name: str = "") -> Call[list[ChannelLag]]:
 
     def read(reply: Any) -> list[ChannelLag]:
         _, rows = reply
-        lags: dict[tuple[bytes, bytes], ChannelLag] = {}
+        lags: dict[tuple[str, str], ChannelLag] = {}
         for group, channel, lag, age_ms in rows:
             other_priority = lags.get((group, channel))
             oldest_age_ms = max(age_ms, other_priority.oldest_age_ms if other_priority else 0)
-            lags[group, channel] = ChannelLag(group.decode(errors="replace"), lag, oldest_age_ms)
+            lags[group, channel] = ChannelLag(group, lag, oldest_age_ms)
         return list(lags.values())
 
     return paged("bus/get_group_lags", shard, (name,), read)
@@ -318,8 +312,7 @@ def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLin
     """Returns all lines of the delivery log that concern a message, newest first."""
 
     def read(reply: Any) -> list[DeliveryLogLine]:
-        _, lines = reply
-        return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in lines]
+        return [DeliveryLogLine(*line.split(" ", 4)) for line in reply[1]]
 
     return paged("bus/search_delivery_log", shard, (message_id,), read)
 
@@ -331,8 +324,8 @@ def get_open_deliveries(
 
     def read(reply: Any) -> list[GroupDelivery]:
         return [
-            GroupDelivery(group.decode(), "held" if holder else "waiting", holder.decode(), count)
-            for group, holder, count in zip(reply[::3], reply[1::3], reply[2::3], strict=True)
+            GroupDelivery(group, "held" if holder else "waiting", holder, count)
+            for group, holder, count in chunks(reply, 3)
         ]
 
     return Call("bus/get_open_deliveries", shard, (place, entry_id, *groups), read)
@@ -428,11 +421,8 @@ def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
 
 def _read_capacities(reply: Any) -> list[ChannelCapacity]:
     capacities = []
-    _, flat = reply
-    for name, value in sorted(set(zip(flat[::2], flat[1::2], strict=True))):
-        entries, _, size = value.partition(b" ")
-        if entries.isdigit() and size.isdigit():  # Skip malformed values.
-            capacities.append(
-                ChannelCapacity(name.decode(errors="replace"), int(entries), int(size))
-            )
+    for name, value in sorted(as_dict(reply[1]).items()):
+        entries, _, size = value.partition(" ")
+        if entries.isdecimal() and size.isdecimal():  # Skip malformed values.
+            capacities.append(ChannelCapacity(name, int(entries), int(size)))
     return capacities

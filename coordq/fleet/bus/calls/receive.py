@@ -15,13 +15,12 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Argument, Call, NamedArguments, paged
-from coordq.engine.codes import CHANNEL, LANE, RECEIVE_MODE, SETTLEMENT, SUSPICION
+from coordq.engine.call import Argument, Call, NamedArguments, as_text, paged
+from coordq.engine.codes import BUS, CHANNEL, LANE, RECEIVE_MODE, SETTLEMENT, SUSPICION
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
 BATCH_MAX: Final = 500
-_COMPACT_WIDTH: Final = 2
 _ID_IN_HEADER: Final = slice(6, 28)
 """The position of the message ID in a header, which begins with `{"i":"<id>"`."""
 EVENTS: Final = LANE.EVENTS
@@ -190,7 +189,7 @@ def ack_and_receive(
         "groups": "\n".join(lines),
         "settlements": settled,
     }
-    return paged("bus/ack_and_receive", shard, args, _read_result)
+    return paged("bus/ack_and_receive", shard, args, _read_result, raw=True)
 
 
 def _limits_line(routes: dict[str, int]) -> str:
@@ -211,7 +210,7 @@ def settle_all(action: str, received: Sequence[ReceivedEntry], **more: Any) -> l
         number = entry.size if action == SETTLEMENT.ACK else entry.attempt
         name = entry.entry_id
         if entry.place[1:2] == CHANNEL.SESSION:
-            name += " " + entry.header[_ID_IN_HEADER].decode(errors="replace")
+            name += " " + as_text(entry.header[_ID_IN_HEADER])
         places.setdefault((entry.group, entry.place), []).append((name, number))
     return [
         Settlement(action, group, place, tuple(entries[start : start + BATCH_MAX]), **more)
@@ -252,7 +251,7 @@ def _read_result(reply: Any) -> ReceiveResult:
         entries=tuple(entries),
         next_due_ms=None if next_due_ms < 0 else next_due_ms,
         more=more == 1,
-        missing_groups=tuple(name.decode() for name in missing),
+        missing_groups=tuple(map(as_text, missing)),
     )
 
 
@@ -267,7 +266,7 @@ def _read_batch(
     # `words` is a flattened table with one row per entry. Slice it into columns, which is faster
     # than looping over its items.
     ids, *columns = (words[column::width] for column in range(width))
-    if width == _COMPACT_WIDTH:
+    if width == BUS.COMPACT_WIDTH:
         (texts,) = columns
         rows = [text.partition(b"\n") for text in texts]
     else:
@@ -278,15 +277,15 @@ def _read_batch(
         )
         for entry_id, (header, _, body) in zip(ids, rows, strict=True)
     ]
-    if width == _COMPACT_WIDTH:
+    if width == BUS.COMPACT_WIDTH:
         return entries
     _headers, details, _bodies = columns
-    return list(map(_with_details, entries, details))
+    return list(map(_with_details, entries, details, strict=True))
 
 
 def _with_details(entry: ReceivedEntry, details: bytes) -> ReceivedEntry:
     """Returns the entry with its expiry time and, for a requeued message, its original channel."""
-    expires, _, channel = details.decode(errors="replace").partition(" ")
+    expires, _, channel = as_text(details).partition(" ")
     is_plain = not expires and not channel
     return entry if is_plain else entry._replace(expires_ms=count_or_zero(expires), channel=channel)
 
@@ -305,8 +304,8 @@ def extend_visibility(
 ) -> Call[list[ReceivedEntry]]:
     """Extends the visibility time of messages. Returns those that the consumer no longer holds."""
 
-    def read(reply: list[bytes]) -> list[ReceivedEntry]:
-        lost = {tuple(name.decode().split(" ")) for name in reply}
+    def read(reply: list[str]) -> list[ReceivedEntry]:
+        lost = {tuple(name.split(" ")) for name in reply}
         return [entry for entry in held if (entry.group, entry.place, entry.entry_id) in lost]
 
     args: list[Argument] = [consumer, hold_ms]

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from coordq.fleet.bus.causal.clock import CausalClock, MissingMessage, Stream
 
@@ -34,10 +34,8 @@ LOST_MAX: Final = 1_000
 SKIPPED_MAX: Final = 16
 """The maximum number of `_SkippedRange` records kept for one channel and publisher."""
 
-T = TypeVar("T")
 
-
-class ReleasedMessage(NamedTuple, Generic[T]):
+class ReleasedMessage[T](NamedTuple):
     """A message that can be delivered now."""
 
     item: T
@@ -45,7 +43,7 @@ class ReleasedMessage(NamedTuple, Generic[T]):
     """The direct predecessors that had not arrived when the message was released."""
 
 
-class LostPredecessor(NamedTuple, Generic[T]):
+class LostPredecessor[T](NamedTuple):
     """A predecessor that the buffer has stopped waiting for."""
 
     missing: MissingMessage
@@ -56,7 +54,7 @@ class LostPredecessor(NamedTuple, Generic[T]):
 
 
 @dataclass(slots=True, eq=False)
-class _WaitingMessage(Generic[T]):
+class _WaitingMessage[T]:
     """A message in the buffer."""
 
     item: T
@@ -81,7 +79,7 @@ class _SkippedRange:
     """The message numbers in the range that arrived after they were skipped."""
 
 
-class CausalBuffer(Generic[T]):
+class CausalBuffer[T]:
     """Messages of one consumer that wait for their predecessors.
 
     Args:

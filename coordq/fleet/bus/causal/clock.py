@@ -277,7 +277,7 @@ class CausalContext:
 
     def __init__(self, name: str = "publisher", *, comparable: bool = True) -> None:
         if not isinstance(name, str) or _NAME.match(name) is None:
-            rule = f"use 1 to {NAME_MAX} of letters, digits, '_', ':' and '-'"
+            rule = f"use 1 to {NAME_MAX} ASCII letters, digits, '_', ':' and '-'"
             raise invalid_name("publisher", name, f"{rule}, starting with a letter, digit or '_'")
         self.name = name
         self.turn = ProcessLock(reentrant=True)

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import none_if_damaged
+from coordq.engine.call import as_text
 from coordq.fleet.bus.channel import BROADCAST, PRIORITIES
 from coordq.fleet.bus.model import PACKED, Message, dump, is_addressed_to, read_message
 
@@ -27,22 +28,20 @@ class MessageCopy:
         return self.message.to_json() | {"truncated": self.truncated}
 
 
+@none_if_damaged
 def read_copy(fields: Sequence[bytes], agent: str) -> MessageCopy | None:
     """Decodes a stored copy of a message.
 
     Returns None if the copy is damaged, or if `agent` is neither its sender nor a recipient.
     """
-    try:
-        place, extent = fields[0].decode().split()
-        channel = place[1:]
-        header, _, body = fields[1].partition(b"\n")
-        if channel not in {BROADCAST, f"@{agent}"} and agent.encode() not in header:
-            return None  # Most entries concern other agents, so avoid parsing them.
-        truncated = extent == "part"
-        body = _preview(body) if truncated else body
-        message = read_message(channel, PRIORITIES[place[0]], header, body)
-    except (*READ_ERRORS, zlib.error):
-        return None
+    place, extent = as_text(fields[0]).split()
+    channel = place[1:]
+    header, _, body = fields[1].partition(b"\n")
+    if channel not in {BROADCAST, f"@{agent}"} and agent.encode() not in header:
+        return None  # Most entries concern other agents, so avoid parsing them.
+    truncated = extent == "part"
+    body = _preview(body) if truncated else body
+    message = read_message(channel, PRIORITIES[place[0]], header, body)
     is_involved = message.sender == agent or is_addressed_to(message, agent)
     return MessageCopy(message, truncated) if is_involved else None
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
-from coordq.engine.call import Call, paged, sum_of_pages
+from coordq.engine.call import Call, as_text, paged, sum_of_pages
 from coordq.engine.codes import DEAD_FIELD
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.channel import PRIORITIES
@@ -58,7 +58,7 @@ class DeadMessage(JSONFields):
         try:
             message: Any = self.message().to_json()
         except READ_ERRORS:
-            message = {"body": self.body.decode(errors="replace")}
+            message = {"body": as_text(self.body)}
         return {**message, "message": message.get("id", ""), **JSONFields.to_json(self)}
 
 
@@ -72,22 +72,16 @@ def list_dead_letters(
     """
 
     def read(reply: Any) -> list[DeadMessage]:
-        _, entries = reply
-        return [
-            _read_dead_message(shard, entry_id.decode(), fields) for entry_id, fields in entries
-        ]
+        return [_read_dead_message(shard, as_text(entry), fields) for entry, fields in reply[1]]
 
-    return paged("bus/list_dead_letters", shard, (before, limit), read)
+    return paged("bus/list_dead_letters", shard, (before, limit), read, raw=True)
 
 
 def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
-    values = dict(zip(fields[::2], fields[1::2], strict=True))
-
-    def raw(name: str) -> bytes:
-        return values.get(name.encode(), b"")
+    raw = dict(zip(as_text(fields[::2]), fields[1::2], strict=True))
 
     def text(name: str) -> str:
-        return raw(name).decode(errors="replace")
+        return str(as_text(raw.get(name, "")))
 
     return DeadMessage(
         id=f"{shard}/{entry}",
@@ -96,8 +90,8 @@ def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessa
         priority=PRIORITIES.get(text(DEAD_FIELD.LANE), "normal"),
         reason=text(DEAD_FIELD.REASON),
         deliveries=count_or_zero(text(DEAD_FIELD.DELIVERIES)),
-        header=raw(DEAD_FIELD.HEADER),
-        body=raw(DEAD_FIELD.BODY),
+        header=raw.get(DEAD_FIELD.HEADER, b""),
+        body=raw.get(DEAD_FIELD.BODY, b""),
         traceback=text(DEAD_FIELD.TRACEBACK),
     )
 
@@ -109,7 +103,7 @@ def by_shard(ids: Sequence[str], shards: int) -> dict[int, list[str]]:
         match = _ID.match(message_id) if isinstance(message_id, str) else None
         if match is None or int(match["shard"]) >= shards:
             raise InvalidOption(
-                f"{message_id!r} is not the id of a dead letter, such as 0/1763740000000-0: "
+                f"{message_id!r:.80} is not the id of a dead letter, such as 0/1763740000000-0: "
                 "`coordq bus dead-letter list` shows them."
             )
         entries.setdefault(int(match["shard"]), []).append(match["entry"])

@@ -33,9 +33,9 @@ async def read_flow_tenant(engine: AsyncEngine, shard: int, flow_id: str) -> str
     Returns UNKNOWN_TENANT if the flow can no longer be read and its shard has tenants.
     """
     key = keys.flow_ids(keys.root(engine.namespace, shard), flow_id)
-    first_id = await engine.execute(shard, "LINDEX", key, 0) or b""
+    first_id = await engine.execute_text(shard, "LINDEX", key, 0) or ""
     with suppress(TaskNotFound, FlowNotFound, UnrecognizedData, InvalidInput):
-        first = (await engine.run(get_task(first_id.decode()))).task
+        first = (await engine.run(get_task(first_id))).task
         # A flow has a tenant only if all of its tasks share that tenant. So if the first task has
         # no tenant, the flow has none either. Built-in nodes such as timers are ignored, since they
         # may have no tenant even in a tenant's flow.

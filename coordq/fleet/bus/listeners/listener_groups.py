@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 from coordq.base import clock
 from coordq.engine.async_engine import AsyncEngine
@@ -43,8 +43,6 @@ GAP_TOPIC: Final = "bus.gap"
 
 Redis does not store the notice, so it cannot be handed back for later delivery.
 """
-
-L = TypeVar("L", Listener, RegisteredListener)
 
 
 class ListenerGroups:
@@ -131,7 +129,9 @@ class ListenerGroups:
         return ""
 
 
-def _listener_for(listeners: Sequence[L], group: str, channel: str, kind: str) -> L | None:
+def _listener_for[L: (Listener, RegisteredListener)](
+    listeners: Sequence[L], group: str, channel: str, kind: str
+) -> L | None:
     """Returns the listener that should handle a message, or None if there is none.
 
     A mailbox message is matched by its kind. Any other message is matched by its topic.

@@ -18,7 +18,8 @@ from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.sessions.calls import reply_to
 from coordq.work.tasks.calls.question_cycle import HeldResource, order_resource, turn_resource
 from coordq.work.tasks.options.spec import MessageChain, TaskSpec
-from coordq.work.tasks.values import ambiguous_values
+from coordq.work.values import ambiguous_values
+from coordq.work.values.headers import DETAILS_HEADER
 
 if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
@@ -256,8 +257,10 @@ class MessageClaim:
         """A task spec for the executor, whose `max_attempts` is the delivery limit."""
         deliveries = self.max_deliveries or self.listener.max_deliveries
         spec = _spec(self.message.channel, self.listener.name, deliveries, self.message.tenant)
-        readings = self.message.other_readings
-        return replace(spec, headers={ambiguous_values.HEADER: readings}) if readings else spec
+        if readings := self.message.other_readings:
+            return replace(spec, headers={ambiguous_values.HEADER: readings})
+        details = self.message.details
+        return replace(spec, headers={DETAILS_HEADER: details}) if details else spec
 
 
 def message_claim(

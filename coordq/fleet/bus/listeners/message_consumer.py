@@ -29,13 +29,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import current_claims, memory_wait_observer
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import parse_object, read_json
 from coordq.base.terminal import printable
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import warn_once
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.engine.codes import CHANNEL, SETTLEMENT
+from coordq.engine.codes import BUS, CHANNEL, CRASHES, SETTLEMENT
 from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable
 from coordq.fleet.bus.calls.receive import (
     CRASHED,
@@ -58,8 +58,7 @@ from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.options.spec import SUSPECT_CRASHES
-from coordq.work.worker.child.claiming.suspect_turns import SuspectTurns
+from coordq.work.worker.child.running.suspects import Suspects
 from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
@@ -68,11 +67,6 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import MessageClaimLike
 
 REASON_MAX: Final = 200
-DEFERRED_MS: Final = 10_000
-"""How long a message that was handed back to Redis stays reserved for one listener.
-
-After that, any consumer may receive it, in case that listener no longer exists.
-"""
 TASK_EVENTS: Final = f"{EVENTS}task."
 FLOW_EVENTS: Final = f"{EVENTS}flow."
 RETRY_MS: Final = 1000
@@ -102,7 +96,7 @@ class MessageConsumer:
     Args:
         name: `<worker>/<index>`, the same after a restart.
         slots: How many messages are handled at once.
-        suspect_turns: Decides when tasks and messages that may have caused crashes start.
+        suspects: Gets the turns of messages that may have caused crashes.
     """
 
     def __init__(
@@ -114,12 +108,12 @@ class MessageConsumer:
         name: str,
         slots: int,
         claim_table: SharedClaimTable,
-        suspect_turns: SuspectTurns,
+        suspects: Suspects,
     ) -> None:
         self._engine = engine
         self._executor = executor
         self._claim_table = claim_table
-        self._suspect_turns = suspect_turns
+        self._suspects = suspects
         self._deadlines_ns: dict[str, int] = {}
         """For each running listener with a timeout, when the parent may kill this process."""
         self._messages_ended = 0
@@ -374,7 +368,7 @@ class MessageConsumer:
             # Redis, and cannot overtake this message.
             consumer.limits[received.group][route] = 0
         target = _target(route, received.tried)
-        consumer.end_message(entry, SETTLEMENT.DEFER, delay_ms=DEFERRED_MS, reason=target)
+        consumer.end_message(entry, SETTLEMENT.DEFER, delay_ms=BUS.DEFERRED_MS, reason=target)
 
     def _refusal(self, received: ReceivedEntry, message: Message) -> str:
         """Returns why a message must not be delivered, as `<code>: <text>`, or "" to deliver it."""
@@ -432,7 +426,7 @@ class MessageConsumer:
         if not route:
             return None
         target = _target(route, tried).encode()
-        return TaskOutcome("reroute", message.id, message.attempt, target, DEFERRED_MS)
+        return TaskOutcome("reroute", message.id, message.attempt, target, BUS.DEFERRED_MS)
 
     async def _give_up(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, reason: str
@@ -474,8 +468,8 @@ class MessageConsumer:
                 await consumer.flush()
             self._claim_table.put(CounterField.SUSPECT_MESSAGE, is_alone)
 
-        shared_crashes = max(0, received.crashes - SUSPECT_CRASHES)
-        async with self._suspect_turns.turn(record, shared_crashes=shared_crashes):
+        shared_crashes = max(0, received.crashes - CRASHES.SUSPECT)
+        async with self._suspects.turn(record, shared_crashes=shared_crashes):
             try:
                 if not self._open:
                     return self._settle(consumer, claim.entry, None)
@@ -622,20 +616,17 @@ class MessageConsumer:
 
 def _reason(outcome: TaskOutcome) -> str:
     """Returns the reason of an outcome on one line: `<reason>: <type>: <message>`."""
-    try:
-        error: Mapping[str, Any] = read_json(outcome.body)
-        summary = f"{error['reason']}: {error['type']}: {error['message']}"
-    except READ_ERRORS:
-        summary = outcome.kind
+    summary = outcome.kind
+    with suppress(*READ_ERRORS):
+        summary = "{reason}: {type}: {message}".format_map(read_json(outcome.body))
     return " ".join(summary.split())[:REASON_MAX]
 
 
 def _reason_and_traceback(outcome: TaskOutcome) -> str:
     """Encodes an outcome's error and traceback for `Settlement.reason`."""
-    try:
-        return f"{_reason(outcome)}{TRACEBACK_SEPARATOR}{read_json(outcome.body)['traceback']}"
-    except READ_ERRORS:
-        return _reason(outcome)
+    traceback = parse_object(outcome.body).get("traceback")
+    separated = "" if traceback is None else f"{TRACEBACK_SEPARATOR}{traceback}"
+    return _reason(outcome) + separated
 
 
 def _target(route: str, tried: Iterable[str]) -> str:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call, NamedArguments, named_call, paged
+from coordq.engine.call import Call, NamedArguments, as_text, named_call, paged, read_into
 from coordq.errors import from_code
 from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
@@ -79,10 +80,6 @@ def open_session(
     Args:
         participants: Names and roles of the participants.
     """
-
-    def read(reply: Any) -> None:
-        _check_reply(session_id, *(word.decode() for word in reply))
-
     args: NamedArguments = {
         "session": session_id,
         "by": by,
@@ -96,7 +93,8 @@ def open_session(
         "until_ms": round(rules.deadline_s * 1000),
         "participants": [word for name_and_role in participants for word in name_and_role],
     }
-    return named_call("sessions/open", shard_of(session_id), args, read)
+    shard = shard_of(session_id)
+    return named_call("sessions/open", shard, args, lambda reply: _check_reply(session_id, *reply))
 
 
 def update_participants(
@@ -112,7 +110,7 @@ def update_participants(
     """
 
     def read(reply: Any) -> int:
-        outcome, detail = (word.decode() for word in reply)
+        outcome, detail = reply
         if outcome in {"nobody", "busy", "stranger"}:
             detail = name
         _check_reply(session_id, outcome, detail)
@@ -153,7 +151,7 @@ def append_turn(
     recipients = f" {' '.join(to)} " if to else ""
 
     def read(reply: Any) -> SentTurn:
-        outcome, detail, message = (word.decode() for word in reply)
+        outcome, detail, message = reply
         _check_reply(session_id, outcome, speaker if outcome == "stranger" else detail)
         return SentTurn(int(detail), message)
 
@@ -218,10 +216,7 @@ def reject_question(message: Message, group: str, reason: str) -> Call[Any]:
 
 def close(session_id: str, reason: str) -> Call[None]:
     """Closes a session. Running the call may raise NotFound (session-not-found)."""
-
-    def read(reply: Any) -> None:
-        _check_reply(session_id, reply.decode(), "")
-
+    read = partial(_check_reply, session_id, detail="")
     return Call("sessions/close", shard_of(session_id), (session_id, reason), read)
 
 
@@ -233,14 +228,13 @@ def get_session(
     def read(reply: Any) -> tuple[SessionView, list[Turn]]:
         if not reply[1:]:
             _check_reply(session_id, "unknown", "")
-        _, turns, fields, participants, deliveries = reply
+        _, turns, *state = reply
+        fields, participants, deliveries = as_text(state)
         parsed_turns = [read_turn(session_id, entry, words) for entry, words in turns]
-        view = read_view(
-            session_id, fields, raw_participants=participants, raw_deliveries=deliveries
-        )
+        view = read_view(session_id, fields, people=participants, deliveries=deliveries)
         return view, [turn for turn in parsed_turns if turn is not None]
 
-    return paged("sessions/get", shard_of(session_id), (session_id, after, limit), read)
+    return paged("sessions/get", shard_of(session_id), (session_id, after, limit), read, raw=True)
 
 
 def list_sessions(
@@ -254,7 +248,7 @@ def list_sessions(
 
     def read(reply: Any) -> list[SessionView]:
         return [
-            read_view(id_.decode(), fields, updated_ms=float(updated_ms), participant_count=present)
+            read_view(id_, fields, updated_ms=float(updated_ms), participant_count=present)
             for id_, updated_ms, fields, present in reply
             if fields
         ]
@@ -281,12 +275,8 @@ def cleanup_sessions(
     Args:
         epoch: The epoch of the leader; None for other callers.
     """
-
-    def read(reply: Any) -> SessionCleanupPage:
-        closed, deleted, more = reply
-        return SessionCleanupPage(closed, deleted, more == 1)
-
-    return Call("sessions/cleanup", shard, ("" if epoch is None else epoch, limit), read)
+    args = ("" if epoch is None else epoch, limit)
+    return Call("sessions/cleanup", shard, args, read_into(SessionCleanupPage))
 
 
 _ERRORS: Final[dict[str, tuple[str, str, str]]] = {

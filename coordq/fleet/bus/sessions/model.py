@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
+from coordq.base.untrusted_data import count_or_zero, none_if_damaged
+from coordq.engine.call import as_dict, as_text, chunks
 from coordq.engine.codes import ENTRY_FIELD, PARTICIPANT
 from coordq.fleet.bus.model import Message, read_message
 
@@ -120,22 +121,12 @@ class SessionView(JSONFields):
         )
 
 
-def _read_fields(flat: Sequence[bytes]) -> dict[str, str]:
-    words = [word.decode(errors="replace") for word in flat]
-    return dict(zip(words[::2], words[1::2], strict=True))
-
-
-def _read_participants(
-    flat: Sequence[bytes], raw_deliveries: Sequence[Any]
-) -> tuple[Participant, ...]:
+def _read_participants(flat: Sequence[str], counts: Sequence[Any]) -> tuple[Participant, ...]:
     """Parses the participants of a session, and returns them in the order of joining."""
-    deliveries = {}
-    for start in range(0, len(raw_deliveries), 3):
-        raw_name, delivered, pending = raw_deliveries[start : start + 3]
-        deliveries[raw_name.decode()] = int(delivered), int(pending)
+    deliveries = {name: (int(sent), int(pending)) for name, sent, pending in chunks(counts, 3)}
     participants = []
     positions = {}
-    for name, text in _read_fields(flat).items():
+    for name, text in as_dict(flat).items():
         state, since_turn, position, role = text.split(" ", 3)
         delivered, pending = deliveries.get(name, (0, 0))
         participants.append(
@@ -154,20 +145,20 @@ def _json_or_text(text: str) -> Any:
 
 def read_view(
     session_id: str,
-    flat: Sequence[bytes],
+    flat: Sequence[str],
     *,
-    raw_participants: Sequence[bytes] = (),
-    raw_deliveries: Sequence[Any] = (),
+    people: Sequence[str] = (),
+    deliveries: Sequence[Any] = (),
     updated_ms: float = 0,
     participant_count: int | None = None,
 ) -> SessionView:
     """Reads a session from HASH bus:session:<id> and the reply of sessions/get.
 
     Args:
-        participant_count: The number of participants, if `raw_participants` is not given.
+        participant_count: The number of participants, if `people` is not given.
     """
-    fields = _read_fields(flat)
-    participants = _read_participants(raw_participants, raw_deliveries)
+    fields = as_dict(flat)
+    participants = _read_participants(people, deliveries)
     if participant_count is None:
         participant_count = sum(participant.state == "joined" for participant in participants)
 
@@ -196,19 +187,17 @@ def read_view(
     )
 
 
-def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | None:
+@none_if_damaged
+def read_turn(session_id: str, entry: bytes, flat: list[bytes]) -> Turn:
     """Decodes a turn. Returns None if the entry is malformed."""
-    fields = dict(zip(flat[::2], flat[1::2], strict=True))
+    fields = dict(zip(as_text(flat[::2]), flat[1::2], strict=True))
     number = int(entry.partition(b"-")[0])
-    try:
-        header = fields[ENTRY_FIELD.HEADER.encode()]
-        body = fields[ENTRY_FIELD.BODY.encode()]
-        message = read_message(f"~{session_id}", "normal", header, body, turn=number)
-    except READ_ERRORS:
-        return None
-    recipients = fields.get(ENTRY_FIELD.RECIPIENTS.encode(), b"*").decode(errors="replace")
+    header = fields[ENTRY_FIELD.HEADER]
+    message = read_message(
+        f"~{session_id}", "normal", header, fields[ENTRY_FIELD.BODY], turn=number
+    )
+    recipients = as_text(fields.get(ENTRY_FIELD.RECIPIENTS, "*"))
     to = None
     if recipients != "*":  # "*" stands for all participants, and "-" for none
         to = tuple(name for name in recipients.split() if name != "-")
-    speaker = fields.get(ENTRY_FIELD.SPEAKER.encode(), b"").decode(errors="replace")
-    return Turn(number, speaker, to, message)
+    return Turn(number, as_text(fields.get(ENTRY_FIELD.SPEAKER, "")), to, message)

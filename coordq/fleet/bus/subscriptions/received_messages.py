@@ -141,7 +141,6 @@ def read_messages(shard: int, received: ReceivedEntry) -> list[Message]:
     """Decodes an entry into its message, or into one message for each event that it contains."""
     if received.place[0] != EVENTS or received.header:
         return [received.message()]
-    fields = [ENTRY_FIELD.EVENTS.encode(), received.body]
     return [
         Message(
             id=f"{shard}/{received.entry_id}/{event.subject}",
@@ -150,5 +149,5 @@ def read_messages(shard: int, received: ReceivedEntry) -> list[Message]:
             kind="event",
             attempt=received.attempt,
         )
-        for event in read_entry(shard, (received.entry_id.encode(), fields))
+        for event in read_entry(shard, [received.entry_id, [ENTRY_FIELD.EVENTS, received.body]])
     ]

@@ -73,6 +73,7 @@ class RoutingAPI(APIBase):
             InvalidArguments: The text is not valid.
             PayloadTooLarge: The value is too large.
             InvalidOption: An argument is not valid.
+            InvalidSetting: No embedder was chosen, and the semantic one cannot be loaded.
             CoordqError: The embedder has failed (`invalid-embedding`).
             RedisUnreachable: Redis cannot be reached.
         """
@@ -101,7 +102,8 @@ class RoutingAPI(APIBase):
 
     def cache_stats(self) -> RouteCacheStats:
         """Returns the route cache's hit and error counts since the last `configure`."""
-        return self.context.router.current.report()
+        router = run_in_thread(lambda: self.context.router.current)  # It may load a model.
+        return router.report()
 
     def load_balancer(
         self,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
+from coordq.base import settings
 from coordq.base.vectors import require_numpy
 from coordq.errors import CoordqError, InvalidSetting
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    Matrix: TypeAlias = NDArray[np.float32]
+    type Matrix = NDArray[np.float32]
 
 DIMENSIONS_MAX: Final = 16_384
 NAMES: Final = ("lexical", "semantic")
@@ -43,7 +44,7 @@ class Embedder(Protocol):
         ...
 
 
-Embedding: TypeAlias = "Embedder | str | Callable[[list[str]], Any] | None"
+type Embedding = Embedder | str | Callable[[list[str]], Any] | None
 """The ways to specify an embedder: an object, a name, a function, or None for the default."""
 
 
@@ -62,13 +63,16 @@ class CallableEmbedder:
 
 
 def choose(embedder: Embedding = None) -> Embedder:
-    """Returns the embedder for a name, object or function. None selects the lexical embedder.
+    """Returns the embedder for a name, object or function.
 
-    A name with a slash refers to a fastembed model or a folder.
+    A name with a slash refers to a fastembed model or a folder. None selects the one that
+    COORDQ_ROUTING_EMBEDDER names, or else the semantic one.
 
     Raises InvalidSetting for an unknown name, or if the embedder's dependencies or model cannot be
     loaded.
     """
+    if embedder is None:
+        embedder = _default_name()
     if embedder == SentenceEncoder.name:
         return SentenceEncoder()
     if isinstance(embedder, str) and "/" in embedder:
@@ -76,7 +80,7 @@ def choose(embedder: Embedding = None) -> Embedder:
     # Check for numpy only after the `SentenceEncoder` cases above. That class has its own error for
     # missing dependencies, which recommends one extra that installs them all.
     require_numpy()
-    if embedder is None or embedder == LexicalEmbedder.name:
+    if embedder == LexicalEmbedder.name:
         return LexicalEmbedder()
     if isinstance(embedder, str):
         raise InvalidSetting(
@@ -93,6 +97,20 @@ def choose(embedder: Embedding = None) -> Embedder:
         " and embed(texts), or a function of a list of texts.",
         embedder=type(embedder).__name__,
     )
+
+
+def _default_name() -> str:
+    if name := settings.get("ROUTING_EMBEDDER"):
+        return name
+    # The lexical embedder is never the default: it sends more requests to a wrong route than to the
+    # right one, unless they use the words of the routes.
+    if not installed():
+        raise InvalidSetting(
+            "Routing needs an embedder. Install coordq[semantic] to route by meaning. To compare "
+            'only spelling, pass embedder="lexical", or set COORDQ_ROUTING_EMBEDDER=lexical.',
+            setting="COORDQ_ROUTING_EMBEDDER",
+        )
+    return SentenceEncoder.name
 
 
 def available() -> tuple[str, ...]:

@@ -13,12 +13,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import Final
 
 from coordq.base.tokenizer import folded, words
 from coordq.errors import InvalidOption
 
-Signature: TypeAlias = tuple[tuple[str, ...], ...]
+type Signature = tuple[tuple[str, ...], ...]
 """The features that similar texts must share, such as their numbers. See `GUARDS`."""
 
 _CODE: Final = re.compile(

@@ -15,8 +15,6 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.vectors import dot_products
-
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
@@ -126,7 +124,8 @@ def cosines(rows: Matrix, query: Matrix, inverses: NDArray[Any]) -> NDArray[Any]
     """
     import numpy as np
 
-    scores: NDArray[Any] = dot_products(rows, query) * inverses
+    # Unlike a matrix product, `vecdot` starts no threads.
+    scores: NDArray[Any] = np.vecdot(rows, query) * inverses
     # Round to DIGITS decimal places and clamp to [-1, 1]. Work in place to avoid allocations.
     scores *= _ROUNDING_FACTOR
     np.rint(scores, out=scores)
@@ -204,9 +203,7 @@ class VectorSearch(VectorMatrix):
         query, inverse = quantize(vector)
         inverses = self._inverse[:held] * inverse
         if len(query) > _SHORT:
-            upper_bounds = (
-                dot_products(self._block_lengths[:held], _block_lengths(query)) * inverses
-            )
+            upper_bounds = np.vecdot(self._block_lengths[:held], _block_lengths(query)) * inverses
             possible = np.nonzero(upper_bounds >= least - _TOLERANCE)[0].tolist()
             if len(possible) <= _SINGLE_MAX:
                 scored = [

@@ -116,9 +116,7 @@ class FleetAPI(APIBase):
                     f"To end it, use `coordq fleet workers stop {worker}`.",
                     worker=worker,
                 )
-        given_back = 0
-        for shard in range(self._shards):
-            given_back += self._engine.run(release_worker_claims(shard, worker))
+        given_back = sum(self._engine.run_on_shards(release_worker_claims, worker))
         detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
         self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
         return given_back
@@ -182,15 +180,12 @@ class FleetAPI(APIBase):
         # Store the operator's override first. When read-only mode is switched off below, the
         # override keeps the leader from switching it straight back on.
         self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
-        changed = False
-        for shard in range(self._shards):
-            if on:
-                call = read_only.set_read_only(shard, by=by, reason=reason)
-            else:
-                call = read_only.end_read_only(shard)
-            changed |= self._engine.run(call)
-        if changed:
+        if on:
+            changes = self._engine.run_on_shards(read_only.set_read_only, by=by, reason=reason)
+        else:
+            changes = self._engine.run_on_shards(read_only.end_read_only)
+        if any(changes):
             kind = "read-only" if on else "writable"
             detail = f"by {by}: {reason}" if reason else f"by {by}"
             self._engine.run(add_leader_events(0, None, [(kind, "fleet", detail)]))
-        return changed
+        return any(changes)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, Literal
 
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int
-from coordq.engine.call import Argument, Call, paged
+from coordq.base.untrusted_data import none_if_damaged, read_as
+from coordq.engine.call import Argument, Call, as_dict, paged
 from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
 from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 
@@ -97,20 +97,11 @@ def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -
     )
 
 
-def read_member(name: str, text: bytes) -> Member | None:
+@none_if_damaged
+def read_member(name: str, text: bytes | str) -> Member:
     """Parses an entry of the `members` hash. Returns None if it is malformed."""
-    try:
-        facts = read_json(text)
-        penalty = check_shape(float(facts.pop("penalty", 0)), float)
-        zone = str(facts.pop("zone"))
-        health = WorkerHealth(facts.pop("health"))
-        numbers = {key: read_int(facts[key]) for key in _WHOLE_FIELDS}
-        return Member(name=name, zone=zone, health=health, penalty=penalty, **numbers)
-    except READ_ERRORS:
-        return None
+    return read_as(Member, read_json(text) | {"name": name})
 
-
-_WHOLE_FIELDS: Final = tuple(item.name for item in fields(Member) if item.type == "int")
 
 Verb = Literal["add", "set", "dead", "drop"]
 
@@ -181,16 +172,14 @@ def _read_snapshot(reply: Any) -> FleetSnapshot:
     )
 
 
-def read_worker_infos(flat: list[bytes]) -> dict[str, WorkerInfo]:
+def read_worker_infos(flat: list[str]) -> dict[str, WorkerInfo]:
     """Parses a flat list of alternating worker names and JSON statuses."""
-    pairs = zip(flat[::2], flat[1::2], strict=True)
-    return {name.decode(): read_worker_info(info) for name, info in pairs}
+    return {name: read_worker_info(info) for name, info in as_dict(flat).items()}
 
 
-def read_beats(flat: list[bytes]) -> dict[str, int]:
+def read_beats(flat: list[str]) -> dict[str, int]:
     """Returns the last heartbeat by worker, from a ZRANGE with scores."""
-    pairs = zip(flat[::2], flat[1::2], strict=True)
-    return {name.decode(): int(float(score)) for name, score in pairs}
+    return {name: int(float(score)) for name, score in as_dict(flat).items()}
 
 
 def update_members(
@@ -210,11 +199,9 @@ def update_members(
         text = json.dumps(change.member.to_json(), separators=(",", ":"))
         args += [change.verb, change.member.name, change.member.last_beat_ms, text]
 
-    def read(reply: Any) -> dict[str, str]:
-        answers = zip(changes, reply, strict=True)
-        return {change.member.name: answer.decode() for change, answer in answers}
-
-    return Call("supervisor/update_members", 0, tuple(args), read)
+    names = [change.member.name for change in changes]
+    script = "supervisor/update_members"
+    return Call(script, 0, tuple(args), lambda answers: dict(zip(names, answers, strict=True)))
 
 
 def forget_on_shard(shard: int, epoch: int, last_beats: Mapping[str, int]) -> Call[int]:
@@ -236,14 +223,14 @@ class MemberList:
     members: dict[str, Member]
     names: tuple[str, ...]
     """The names of all stored members, including members whose entries are malformed."""
-    detector_state: bytes
+    detector_state: str
     """The stored `DetectorState` as JSON, or empty."""
 
 
-def read_members(flat: list[bytes]) -> MemberList:
+def read_members(flat: list[str]) -> MemberList:
     """Parses the HGETALL reply for the `members` hash."""
-    fields = {name.decode(): text for name, text in zip(flat[::2], flat[1::2], strict=True)}
-    detector_state = fields.pop(STATE_FIELD, b"")
+    fields = as_dict(flat)
+    detector_state = fields.pop(STATE_FIELD, "")
     texts = {name: text for name, text in fields.items() if name[:1] != "*"}
     read = (read_member(name, text) for name, text in texts.items())
     members = {member.name: member for member in read if member is not None}
@@ -259,9 +246,7 @@ def forget_worker(shard: int, worker: str, silence_ms: int) -> Call[str]:
     - "alive": the worker sent a heartbeat less than `silence_ms` ago, so nothing was changed.
     - "unknown": the shard has no such worker.
     """
-    return Call(
-        "supervisor/forget_worker", shard, (worker, silence_ms), lambda reply: reply.decode()
-    )
+    return Call("supervisor/forget_worker", shard, (worker, silence_ms), str)
 
 
 def set_fleet_policy(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import READ_ERRORS, read_as
 from coordq.base.wording import join_names, pluralize
 from coordq.fleet.supervisor.membership.member_list import Member
 
@@ -145,19 +145,8 @@ class Partition(JSONFields):
     @classmethod
     def from_json(cls, facts: dict[str, Any]) -> Partition:
         """Builds a partition from the output of `to_json`."""
-        counters = facts["counters"]
-        return cls(
-            zone=str(facts["zone"]),
-            since_ms=int(facts["since_ms"]),
-            missing=set(facts["missing"]),
-            lost_claims_before={
-                str(name): int(lost) for name, lost in facts["lost_claims_before"].items()
-            },
-            returned={str(name): int(lost) for name, lost in facts["returned"].items()},
-            returned_ms=int(facts["returned_ms"]),
-            crashed=[str(name) for name in facts["crashed"]],
-            counters=CounterSnapshot(*counters) if counters else None,
-        )
+        counters = CounterSnapshot(*facts["counters"]) if facts["counters"] else None
+        return replace(read_as(cls, facts | {"counters": None}), counters=counters)
 
 
 @dataclass(slots=True)
@@ -190,10 +179,10 @@ class DetectorState:
         return json.dumps(facts, separators=(",", ":"), sort_keys=True)
 
 
-def read_detector_state(text: bytes) -> DetectorState:
+def read_detector_state(text: str) -> DetectorState:
     """Parses the stored detector state. Returns an empty state if it is malformed."""
     try:
-        facts = read_json(text or b"{}")
+        facts = read_json(text or "{}")
         partitions = [Partition.from_json(fields) for fields in facts.get("partitions", [])]
         return DetectorState(
             {partition.zone: partition for partition in partitions},

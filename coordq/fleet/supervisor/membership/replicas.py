@@ -52,7 +52,7 @@ async def _count_unless_silent(engine: AsyncEngine, shard: int) -> int:
     try:
         async with asyncio.timeout(NODE_TIMEOUT_S):
             return await _count_on_shard(engine, shard)
-    except (TimeoutError, RedisUnreachable):
+    except TimeoutError, RedisUnreachable:
         return 0
 
 

@@ -12,6 +12,7 @@ from coordq.base import clock
 from coordq.base.wording import pluralize
 from coordq.engine import keys
 from coordq.engine.call import SMALL_PAGE
+from coordq.engine.codes import LEASE
 from coordq.engine.schema import read_time
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.process.outbox_relay import flush_outboxes
@@ -91,6 +92,8 @@ class Reclaimer(_DeadlineService):
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Reclaims expired leases on a shard. Returns the seconds until the next check."""
         expires_in_ms = await term.engine.run(watch_leases(shard))
+        if term.engine.last_outage.was_slow_within(LEASE.DEFAULT_MS / 1000):
+            return IDLE_S
         expires_soon = expires_in_ms is not None and expires_in_ms <= IDLE_S * 1000
         if not self._is_full_round_due(shard) and not expires_soon:
             return IDLE_S

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain
 from typing import ClassVar, Final
 
 from coordq.engine.call import SMALL_PAGE, Call, chunks, make_room
@@ -51,7 +52,7 @@ class Janitor(ShardService):
 
         Clients also free memory this way, but only after one of their writes has failed.
         """
-        rooms = [await term.run(make_room(shard)) for shard in range(term.shards)]
+        rooms = await term.engine.run_on_shards(make_room)
         return PAGE_PAUSE_S if any(room.has_deleted for room in rooms) else ROOM_EVERY_S
 
     async def remove_queues(self, term: LeadershipTerm) -> float:
@@ -61,8 +62,7 @@ class Janitor(ShardService):
         served = {name for worker in workers for name in worker.typed_info.queues}
         candidates = set(await queue_names(term.engine)) - served
         if removed := await _remove_unused(term, call, candidates):
-            for shard in range(term.shards):
-                await term.run(call(shard, "markers"))
+            await term.engine.run_on_shards(call, "markers")
             self.counts["queues"] += removed
         return QUEUES_EVERY_S
 
@@ -72,9 +72,7 @@ class Janitor(ShardService):
         A tenant is kept if it has a backlog, or a configured weight in any queue.
         """
         call = partial(remove_unused_tenants, unused_ms=UNUSED_TENANT_MS, epoch=term.epoch)
-        tenants = []
-        for shard in range(term.shards):
-            tenants += await term.run(list_tenants(shard))
+        tenants = list(chain(*await term.engine.run_on_shards(list_tenants)))
         in_use = {tenant.name for tenant in tenants if tenant.backlog or tenant.queues}
         candidates = {tenant.name for tenant in tenants} - in_use
         if removed := await _remove_unused(term, call, candidates):
@@ -114,13 +112,9 @@ async def _remove_unused(
     candidates: set[str],
 ) -> int:
     """Removes the candidates that are unused on every shard, and returns how many."""
-    shards = range(term.shards)
     removed = 0
     for names in chunks(sorted(candidates), 100):
-        unused_by_shard = [await term.run(call(shard, "find", names)) for shard in shards]
-        unused = set.intersection(*unused_by_shard)
-        if unused:
-            for shard in shards:
-                await term.run(call(shard, "remove", unused))
+        if unused := set.intersection(*await term.engine.run_on_shards(call, "find", names)):
+            await term.engine.run_on_shards(call, "remove", unused)
             removed += len(unused)
     return removed

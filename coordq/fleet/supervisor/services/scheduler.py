@@ -85,7 +85,7 @@ class Scheduler(ShardService):
         try:
             view = await with_declared_options(term.engine, view)
             return await self._catch_up(term, shard, view, now_ms)
-        except (StaleEpoch, RedisUnreachable):
+        except StaleEpoch, RedisUnreachable:
             raise
         # The fleet is read-only and accepts no tasks. Leave the schedule due, so that it is tried
         # again.

@@ -12,7 +12,7 @@ from typing import ClassVar, Final
 
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.engine.schema import read_time
+from coordq.engine.call import chunks
 from coordq.errors import NotFound, UnrecognizedData
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.fleet.supervisor.settings import SupervisorSettings
@@ -107,15 +107,12 @@ class StuckFlowDetector(ShardService):
     async def _find_idle(self, term: LeadershipTerm, shard: int) -> list[tuple[str, int]]:
         """Returns (flow ID, time of last progress) for the flows idle for `stuck_after_s`."""
         key = keys.flows_open(keys.root(term.engine.namespace, shard))
-        latest_ms = read_time(await term.engine.execute(shard, "TIME")) - self._after_ms
+        latest_ms = await term.engine.now_ms(shard) - self._after_ms
         flows: list[tuple[str, int]] = []
         while True:
             words = (key, "-inf", latest_ms, "WITHSCORES", "LIMIT", len(flows), PAGE)
-            flat = await term.engine.execute(shard, "ZRANGEBYSCORE", *words)
-            pairs = zip(flat[::2], flat[1::2], strict=True)
-            flows += [
-                (flow_id.decode(errors="replace"), int(float(score))) for flow_id, score in pairs
-            ]
+            flat = await term.engine.execute_text(shard, "ZRANGEBYSCORE", *words)
+            flows += [(flow_id, int(float(score))) for flow_id, score in chunks(flat, 2)]
             if len(flat) < 2 * PAGE:
                 return flows
 
@@ -124,7 +121,7 @@ class StuckFlowDetector(ShardService):
         try:
             view = await lookup.get_flow_view(term.engine, flow_id, nodes=True)
             blocker = await self._find_blocker(term, view, idle)
-        except (NotFound, UnrecognizedData):
+        except NotFound, UnrecognizedData:
             # Skip the flow, because it was just deleted or its data is corrupt. The `Auditor`
             # service deals with corrupt data.
             return

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import logging
 import socket
-from typing import Any, ClassVar, Final
+from functools import partial
+from typing import ClassVar, Final
 
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
@@ -210,7 +211,7 @@ class WorkerMonitor(LeaderService):
     async def _restore_detector(self, term: LeadershipTerm) -> FailureDetector:
         detector = FailureDetector(name=term.name, zone=self._zone, on_minority=self._on_minority)
         self._saved_state = await self._read_members(term, detector)
-        detector.state = read_detector_state(self._saved_state.encode())
+        detector.state = read_detector_state(self._saved_state)
         return detector
 
     async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
@@ -218,7 +219,7 @@ class WorkerMonitor(LeaderService):
         key = keys.member_list(keys.root(term.engine.namespace, 0))
         stored = read_members(await scan_as_list(term.engine, 0, "HSCAN", key))
         detector.load_members(stored.members, stored.names)
-        return stored.detector_state.decode(errors="replace")
+        return stored.detector_state
 
     async def _ask_server(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
@@ -328,13 +329,11 @@ class WorkerMonitor(LeaderService):
             if now - self._stopped_at < renew_every_s:
                 return
             reason = event_texts.minority(result.quorum, replicas_missing=detector.replicas_missing)
-            for shard in range(term.shards):
-                call = read_only.set_read_only(shard, by=term.name, reason=reason, epoch=term.epoch)
-                await term.run(call)
+            set_mode = partial(read_only.set_read_only, by=term.name, reason=reason)
+            await term.engine.run_on_shards(set_mode, epoch=term.epoch)
             self._stopped_at = now
         elif any(kind == "writable" for kind, _, _ in self._events):
-            for shard in range(term.shards):
-                await term.run(read_only.end_read_only(shard, epoch=term.epoch))
+            await term.engine.run_on_shards(read_only.end_read_only, epoch=term.epoch)
             self._stopped_at = float("-inf")
 
     async def _record_events(self, term: LeadershipTerm) -> None:
@@ -366,15 +365,12 @@ async def stale_outcomes_since(term: LeadershipTerm, since_ms: int) -> int:
     for shard in range(term.shards):
         key = keys.events(keys.root(term.engine.namespace, shard))
         after = str(since_ms)
-        while True:
-            page: list[Any] = await term.engine.execute(
-                shard, "XRANGE", key, after, "+", "COUNT", PAGE
-            )
-            for entry in page:
-                entry_id, (_, text, *_) = entry
-                after = "(" + entry_id.decode()  # "(" makes the range begin after this id
-                if text.startswith(b"stale-outcome "):
-                    amount += len(list(read_entry(shard, entry)))
+        while page := await term.engine.execute_text(
+            shard, "XRANGE", key, after, "+", "COUNT", PAGE
+        ):
+            stale = (entry for entry in page if entry[1][1].startswith("stale-outcome "))
+            amount += sum(len(list(read_entry(shard, entry))) for entry in stale)
             if len(page) < PAGE:
                 break
+            after = f"({page[-1][0]}"  # "(" makes the range begin after this id
     return amount

@@ -71,7 +71,7 @@ class TopologyCache:
 def get_stand_ins(engine: Engine) -> dict[str, str]:
     """Maps each absent agent to the agent that acts for it."""
     key = agent_keys.stand_ins(keys.root(engine.namespace, 0))
-    return resolve_stand_ins(read_stand_ins(engine.execute(0, "HGETALL", key)))
+    return resolve_stand_ins(read_stand_ins(engine.execute_text(0, "HGETALL", key)))
 
 
 def set_topology(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from rq import Queue, Worker
 from rq.job import Job
@@ -22,14 +22,13 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidOption, InvalidSetting
 from coordq.integrations.rq.connection import Redis
 from coordq.integrations.rq.worker import class_checks
-from coordq.integrations.rq.worker.claiming_worker import ClaimingWorker, M, with_mixin
+from coordq.integrations.rq.worker.claiming_worker import ClaimingWorker, with_mixin
 from coordq.integrations.rq.worker.frameworks import django_defaults, flask_job_class
 from coordq.work.worker.rq_settings import RQSettings
 
 WORKER_TTL_S: Final = 30
 """RQ's `worker_ttl`. A dead worker stays listed in RQ's tools for this long plus one minute."""
 
-T = TypeVar("T")
 
 _log = logging.getLogger("coordq.worker")
 
@@ -43,7 +42,9 @@ def preload(settings: RQSettings) -> None:
         load("--preload", module, import_module)
 
 
-def build_worker(mixin: type[M], settings: RQSettings, connection: Redis, *, name: str) -> M:
+def build_worker[M: ClaimingWorker](
+    mixin: type[M], settings: RQSettings, connection: Redis, *, name: str
+) -> M:
     """Builds an RQ worker with `mixin` added to its class. Raises InvalidOption, RedisError."""
     colorizer.notty = True  # Turn off RQ's colours, whose escape codes would end up in the log.
     logging.getLogger("rq.worker").setLevel(logging.NOTSET)  # Inherit the application's level.
@@ -95,7 +96,7 @@ def _worker_options(settings: RQSettings) -> dict[str, Any]:
     return options
 
 
-def load(option: str, path: str, loader: Callable[[str], T]) -> T | None:
+def load[T](option: str, path: str, loader: Callable[[str], T]) -> T | None:
     """Imports an option's dotted path with `loader`. Returns None if the option is not given.
 
     Raises:

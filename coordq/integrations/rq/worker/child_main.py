@@ -17,7 +17,6 @@ import os
 import re
 import select
 import signal
-import socket
 import sys
 import threading
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -320,9 +319,8 @@ class RQChildMain:
         """
         if self._checked_round != self._answered_round:
             self._answered_round = self._checked_round
-            self.send(
-                {"event": "idle", "round": self._checked_round, "started": self._claims.started}
-            )
+            started = self._claims.started
+            self.send({"event": "idle", "round": self._checked_round, "started": started})
         if self._asked_round != self._checked_round:
             self._checked_round = self._asked_round
             self._claims.wake()
@@ -362,7 +360,10 @@ class RQChildMain:
             child_metrics.announce([TASK_NAME])
         while not self._ended.is_set():
             if poll.poll(self._settings.tick_s * 1000):
-                message = _receive(self._start.socket)
+                try:
+                    message = ipc.receive(self._start.socket)
+                except OSError:
+                    message = None
                 if message is None:
                     _log.warning("the parent process has died: returning the job to its queue")
                     poll.unregister(self._start.socket)
@@ -422,13 +423,6 @@ class RQChildMain:
         if now >= self._stop_at:
             return "shutdown"
         return "timeout" if 0 < horse.deadline() < now else ""
-
-
-def _receive(sock: socket.socket) -> ipc.ParentCommand | None:
-    try:
-        return ipc.receive(sock)
-    except OSError:
-        return None
 
 
 def main(argv: list[str]) -> int:

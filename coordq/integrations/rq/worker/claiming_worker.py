@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from rq import Queue, worker_registration
 from rq.job import Job, JobStatus
@@ -91,7 +91,6 @@ BLOCKED: Final = "The job was blocked at its timeout, and was killed."
 KillReason = Literal["", "rq", "cancelled", "timeout", "lost", "shutdown"]
 """Why a job's process was killed. "rq" means an RQ command, or RQ's own timeout."""
 
-M = TypeVar("M", bound="ClaimingWorker")
 
 _log = logging.getLogger("coordq.worker")
 
@@ -130,7 +129,7 @@ class JobRun:
             horse.kill_horse(pid, number)
 
 
-def with_mixin(mixin: type[M], base: type[BaseWorker]) -> type[M]:
+def with_mixin[M: ClaimingWorker](mixin: type[M], base: type[BaseWorker]) -> type[M]:
     """Returns a subclass of an RQ worker class, with `mixin` as its first base."""
     return type(base.__name__, (mixin, base), {"__module__": mixin.__module__})
 

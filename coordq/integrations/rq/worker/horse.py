@@ -159,6 +159,6 @@ def kill_horse(pid: int, number: int = signal.SIGKILL) -> None:
     """
     try:
         os.killpg(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         with suppress(ProcessLookupError):
             os.kill(pid, number)

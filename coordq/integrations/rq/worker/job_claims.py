@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from rq import Queue
 from rq.suspension import WORKERS_SUSPENDED
@@ -49,7 +49,6 @@ OUTCOME_TTL_S: Final = 30 * 86_400
 The TTL is a safety net. It removes the key if the task is purged before it ends.
 """
 
-T = TypeVar("T")
 
 _log = logging.getLogger("coordq.worker")
 
@@ -113,7 +112,11 @@ class JobClaims:
             suspended_key=WORKERS_SUSPENDED,
         )
         result = self.engine.run(call)
-        self._log_problems(result)
+        for job_id in result.dropped:
+            _log.warning("job %s is skipped: it has expired, or was deleted", job_id)
+        for key in set(result.not_lists) - set(self._not_lists):
+            _log.error("the key %s is not an RQ queue, since it is not a list: delete it", key)
+            self._not_lists += (key,)
         if result.claim is not None:
             self.claim_table.write(0, result.claim.key.encode())
             self.held = result.claim
@@ -128,13 +131,6 @@ class JobClaims:
             started = queue.started_job_registry.key
             self._queue_keys[queue.name] = RQQueueKeys(spec, queue.name, queue.key, started)
         return self._queue_keys[queue.name]
-
-    def _log_problems(self, result: RQClaimResult) -> None:
-        for job_id in result.dropped:
-            _log.warning("job %s is skipped: it has expired, or was deleted", job_id)
-        for key in set(result.not_lists) - set(self._not_lists):
-            _log.error("the key %s is not an RQ queue, since it is not a list: delete it", key)
-            self._not_lists += (key,)
 
     def wait(self, queues: Sequence[Queue], empty: Collection[str], timeout_s: float) -> bool:
         """Waits until a job may be available. Returns False after `wake` or the timeout.
@@ -222,7 +218,7 @@ class JobClaims:
         self._run_or_log(release(0, [self.held.key], reason="crash" if crashed else "shutdown"))
         self._clear()
 
-    def _run_or_log(self, call: Call[T]) -> T | None:
+    def _run_or_log[T](self, call: Call[T]) -> T | None:
         try:
             return self.engine.run(call)
         except CoordqError as error:

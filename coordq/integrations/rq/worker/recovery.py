@@ -17,12 +17,11 @@ from rq.results import Result
 from rq.utils import current_timestamp, str_to_date
 
 from coordq.base.wording import pluralize
+from coordq.engine.codes import TASKS
 from coordq.integrations.rq.calls import TASK_FIELD, RQJobArgs, attempts_of, started_entry
 from coordq.integrations.rq.connection import Pipeline, RedisError, is_outage
 from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
 
-STARTED_S: Final = 90
-"""The lifetime of an entry in RQ's StartedJobRegistry. lua/rq/claim.lua uses the same value."""
 WAITING: Final = frozenset({"queued", "scheduled", "deferred", "rate_limited"})
 """The RQ statuses of a job that waits to run.
 
@@ -60,7 +59,7 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
     """
     try:
         return _load_job(queue, claim, args)
-    except (JobNotWanted, RunLost):
+    except JobNotWanted, RunLost:
         _release_rate_limit_permit(queue, args.job)
         raise
 
@@ -108,7 +107,7 @@ def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exce
     problem = _describe(error) if has_data else "it has no data"
     try:
         job = queue.create_job("coordq.unreadable_job", job_id=args.job, timeout=60)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UnreadableJob(f"RQ cannot read job {args.job!r} ({problem}).") from None
     job.description = args.description or "unreadable job"
     kept = f"{key}:unreadable"
@@ -203,7 +202,7 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         job.execution_registry.delete(job=job, pipeline=transaction)
         for entry in entries:
             transaction.zrem(started, entry)
-        transaction.zadd(started, {own_entry: current_timestamp() + STARTED_S})
+        transaction.zadd(started, {own_entry: current_timestamp() + TASKS.RQ_STARTED_S})
         queue.failed_job_registry.remove(job, pipeline=transaction)
         job.set_status(JobStatus.STARTED, pipeline=transaction)
         if was_started and not is_exhausted:

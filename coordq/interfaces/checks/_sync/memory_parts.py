@@ -50,7 +50,9 @@ def read_memory_parts(engine: Engine, shards: Sequence[int], used_bytes: int) ->
     for shard in shards:
         sizes += _sample_keys(engine, shard, max(1, SAMPLE_PAGES // len(shards)))
         sizes += _read_channels(engine, shard)
-        sizes["failed messages", ""] += _measure_failed_messages(engine, shard)
+        dead_letters = bus_keys.dead_letters(keys.root(engine.namespace, shard))
+        usage = engine.execute_if_allowed(shard, "MEMORY", "USAGE", dead_letters)
+        sizes["failed messages", ""] += int(usage or 0)
     # Use the queue's own byte counter if it exceeds the size estimated by sampling keys. Sampling
     # can miss a few large tasks, and a Redis ACL may forbid sampling altogether.
     for queue in read_queues(engine):
@@ -64,27 +66,23 @@ def read_memory_parts(engine: Engine, shards: Sequence[int], used_bytes: int) ->
 
 def _sample_keys(engine: Engine, shard: int, pages: int) -> Sizes:
     sizes: Sizes = Counter()
-    position = b"0"
+    position = "0"
     sampled_keys = 0
     for _ in range(pages):
         call = Call("tasks/sample_memory", shard, (position,), list)
         position, key_count, rows = engine.run(call)
         sampled_keys += key_count
-        for *words, size in rows:
-            prefix, state, queue = (word.decode(errors="replace") for word in words)
+        for prefix, state, queue, size in rows:
             if kind := _KINDS_BY_STATE.get(state) or _KINDS_BY_PREFIX.get(prefix):
                 sizes[kind, queue] += size + KEY_OVERHEAD_BYTES
-        if position == b"0":
+        if position == "0":
             return sizes
-    scale = max(1, _count_keys(engine, shard) / max(1, sampled_keys))
-    return Counter({subject: round(size * scale) for subject, size in sizes.items()})
-
-
-def _count_keys(engine: Engine, shard: int) -> int:
     info = read_info(engine.execute_if_allowed(shard, "INFO", "keyspace"))
     database = engine.address.options.get("db", 0)
     match = re.match(r"keys=(\d+)", info.get(f"db{database}", ""))
-    return int(match[1]) if match else 0
+    all_keys = int(match[1]) if match else 0
+    scale = max(1, all_keys / max(1, sampled_keys))
+    return Counter({subject: round(size * scale) for subject, size in sizes.items()})
 
 
 def _read_channels(engine: Engine, shard: int) -> Sizes:
@@ -100,11 +98,6 @@ def _read_channels(engine: Engine, shard: int) -> Sizes:
         if len(channels) < SMALL_PAGE:
             break
     return sizes
-
-
-def _measure_failed_messages(engine: Engine, shard: int) -> int:
-    key = bus_keys.dead_letters(keys.root(engine.namespace, shard))
-    return int(engine.execute_if_allowed(shard, "MEMORY", "USAGE", key) or 0)
 
 
 def _measure_scripts(engine: Engine, shard: int) -> int:

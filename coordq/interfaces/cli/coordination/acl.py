@@ -54,23 +54,15 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
 
     The user can append to its own stream, and read its group's requests and streams. Its new random
     password is printed once, to stderr. Redis does not replicate users, so run the printed command
-    on every other server, and persist it with ACL SAVE or CONFIG REWRITE. Requires Redis 7 or
-    Valkey.
+    on every other server, and persist it with ACL SAVE or CONFIG REWRITE.
     """
     from coordq.coordination.verdicts.judges.acl import judge_acl
-    from coordq.engine.schema import read_info
 
     client = cli.client
     password = secrets.token_hex(24)
-    version = read_info(client.engine.execute_if_allowed(0, "INFO")).get("redis_version", "7")
     database = int(client.engine.address.options.get("db", 0))
     words = judge_acl(
-        name,
-        namespace=client.namespace,
-        group=group,
-        password=password,
-        server_version=version,
-        database=database,
+        name, namespace=client.namespace, group=group, password=password, database=database
     )
     user = words[2]  # The command is ACL SETUSER <user> ...
     if apply:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -17,7 +17,8 @@ from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DESCRIPTORS, ID
-from coordq.interfaces.cli.shared_options import log_options
+from coordq.interfaces.cli.process_options import log_options
+from coordq.interfaces.cli.shared_options import read_input
 from coordq.interfaces.cli.views.table import Column, Columns, print_table, print_text
 from coordq.interfaces.cli.views.verdict import verdict_fields
 
@@ -194,13 +195,13 @@ def judges_list(cli: GlobalOptions, **options: Any) -> None:
 
 
 @judges_command.command("exclude")
-@click.argument("evidence_file", type=click.File("rb"))
+@click.argument("evidence_file")
 @_change_options
-def judges_exclude(cli: GlobalOptions, *, evidence_file: IO[bytes], **options: Any) -> None:
+def judges_exclude(cli: GlobalOptions, *, evidence_file: str, **options: Any) -> None:
     """Exclude a judge on evidence that it signed contradicting votes."""
     from coordq.coordination.verdicts.protocol.evidence import Evidence
 
-    evidence = Evidence.decode(_read(evidence_file))
+    evidence = Evidence.decode(read_input(evidence_file).encode())
     judges = _judges(cli).exclude(evidence, **options)
     cli.print(judges, f"Excluded {evidence.judge}. {_summary(judges)}")
 
@@ -234,9 +235,9 @@ def judges_replace_key(cli: GlobalOptions, *, name: str, **options: Any) -> None
 
 
 @judges_command.command("verify")
-@click.argument("document", type=click.File("rb"))
+@click.argument("document")
 @_read_options
-def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) -> None:
+def judges_verify(cli: GlobalOptions, *, document: str, **options: Any) -> None:
     """Verify a verdict's certificate, or evidence against a judge.
 
     The signatures are checked against the list of judges. With --file, this works offline. The exit
@@ -245,7 +246,7 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
     from coordq.coordination.verdicts.protocol.certificate import Certificate
     from coordq.coordination.verdicts.protocol.evidence import Evidence
 
-    data = _read(document)
+    data = read_input(document).encode()
     judges = _trusted_list(cli, **options)
     # Evidence against a judge has a `judge` field, and a verdict's certificate does not.
     if "judge" in parse_object(data):
@@ -295,12 +296,6 @@ def _trusted_list(
     if path := file or settings.get("JUDGES_FILE"):
         return read_judge_list(path, operator_public_key)
     return _judges(cli).list(group, operator_public_key=operator_public_key)
-
-
-def _read(file: IO[bytes]) -> bytes:
-    from coordq.coordination.verdicts.protocol.encoding import DOCUMENT_BYTES_MAX
-
-    return file.read(DOCUMENT_BYTES_MAX + 1)
 
 
 @judges_command.command("verdict")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -18,6 +18,7 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import (
     confirm,
     given_options,
+    input_source,
     limit_option,
     parse_json,
     read_input,
@@ -185,13 +186,13 @@ def memory_export(cli: GlobalOptions, *, scope: tuple[str, ...], **options: Any)
 
 
 @memory_command.command("import")
-@click.argument("file", type=click.File("rb"))
-def memory_import(cli: GlobalOptions, *, file: IO[bytes]) -> None:
+@click.argument("file")
+def memory_import(cli: GlobalOptions, *, file: str) -> None:
     """Import entries from an export file. Existing entries are not changed.
 
     If FILE is -, it is read from stdin.
     """
-    counts = cli.client.memory.import_(read_lines(file))
+    counts = cli.client.memory.import_(read_lines(input_source(file)))
     cli.print(counts, ", ".join(f"{count:,} {name}" for name, count in counts.items()))
 
 

@@ -210,14 +210,11 @@ class Demo:
             self._fleet.check()
             self._consumer.read()
             ended_before = len(self._state.outcomes)
-            self._read_events()
+            for event in self._client.events(after=self._state.position):
+                for line in self._state.add(event):
+                    self._say(line)
             if len(self._state.outcomes) > ended_before:
                 deadline = clock.monotonic() + PATIENCE_S
-
-    def _read_events(self) -> None:
-        for event in self._client.events(after=self._state.position):
-            for line in self._state.add(event):
-                self._say(line)
 
 
 class _NotObserved(Exception):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 import click
@@ -35,7 +34,6 @@ def a2a_command(cli: GlobalOptions, *, agent: tuple[str, ...], queue: str, **htt
     async def main(serve: Any, url: str) -> None:
         async with await connect_for_server(cli) as client:
             app = create_app(client, access=None, agents=agent or None, queue=queue)
-            announce = partial(cli.print, {"url": url}, f"A2A agents at {url}/agents/NAME/")
-            await serve(app, on_ready=announce, public_paths=PUBLIC_PATHS)
+            await serve(app, url, f"A2A agents at {url}/agents/NAME/", public_paths=PUBLIC_PATHS)
 
-    run_server("a2a", main, **http)
+    run_server(cli, "a2a", main, **http)

@@ -81,7 +81,7 @@ def agent_list(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) ->
 @click.argument("text")
 @option("--top N", "Print N matches at most.", type=int, default=1)
 @option("--explain", "Print the reasons and the next best matches, too.", is_flag=True)
-@option("--embedder NAME", "lexical (the default) or semantic.")
+@option("--embedder NAME", "semantic (the default), a model's name, or lexical.")
 @option("--threshold SCORE", "Minimum similarity.", type=float)
 @option("--fallback NAME", "The route if no other matches.")
 def agent_route(cli: GlobalOptions, *, text: str, top: int, explain: bool, **router: Any) -> None:
@@ -90,10 +90,10 @@ def agent_route(cli: GlobalOptions, *, text: str, top: int, explain: bool, **rou
     The exit code is 3 if nothing matches.
     """
     from coordq.fleet.routing.model import check_text
-    from coordq.fleet.routing.router import SemanticRouter
 
     check_text(text)
-    decision = SemanticRouter(cli.client.routing.routes(), **router).route(text, top=top)
+    cli.client.routing.configure(**router)
+    decision = cli.client.routing.route(text, top=top)
     if cli.json:
         print_json(decision)
     elif explain:
@@ -135,7 +135,12 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """
     profile = given_options(options, capability="capabilities", task="tasks")
     if str(profile.get("persona", "")).startswith("{"):
-        profile["persona"] = _parse_persona(profile["persona"])
+        try:
+            profile["persona"] = read_json(profile["persona"])
+        except ValueError as error:
+            raise click.UsageError(
+                f"--persona starts with a brace, but is not valid JSON: {error}."
+            ) from error
     cli.may_be_first_use = True
     agent = cli.client.agents.register(name, **profile)
     with cli.client.bus.subscribe(f"@{name}"):  # Subscribing creates the agent's mailbox.
@@ -201,12 +206,3 @@ def _operator() -> str:
         return check_name("operator", user_name())
     except InvalidInput:
         return "operator"
-
-
-def _parse_persona(text: str) -> Any:
-    try:
-        return read_json(text)
-    except ValueError as error:
-        raise click.UsageError(
-            f"--persona starts with a brace, but is not valid JSON: {error}."
-        ) from error

@@ -64,14 +64,13 @@ def mcp_command(
     from coordq.work.process.main_process import run_main
 
     async def main(serve: Any, url: str) -> None:
-        announce = partial(cli.print, {"url": f"{url}/mcp"}, f"MCP at {url}/mcp")
-        await _run(server, partial(serve, server.http_app(), on_ready=announce))
+        await _run(server, partial(serve, server.http_app(), f"{url}/mcp", f"MCP at {url}/mcp"))
 
     logs.set_last_resort()
     connect = partial(connect_for_server, cli)
     server = ToolServer(connect, read_only=read_only, claimable=check_patterns(allow_claim))
     if http:
-        run_server("mcp", main, **options)
+        run_server(cli, "mcp", main, **options)
     else:
         agent = check_name("agent", me) if me else ""
         run_main(_run(server, partial(_serve_stdio, server, agent)))

@@ -11,7 +11,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import log_options
+from coordq.interfaces.cli.process_options import log_options
 from coordq.interfaces.cli.views.table import Column, Columns
 
 if TYPE_CHECKING:
@@ -39,7 +39,9 @@ _control_options = option_group(
 @option("--check", "Only check the file.", is_flag=True)
 @consensus_option
 @log_options
-def up_command(cli: GlobalOptions, *, file: Path, check: bool, **options: Any) -> None:
+def up_command(
+    cli: GlobalOptions, *, file: Path, name: str, check: bool, **log_settings: Any
+) -> None:
     """Run groups of workers, and restart those that crash.
 
     FILE describes the groups; the default is fleet.toml. On SIGTERM, all workers finish their
@@ -47,27 +49,14 @@ def up_command(cli: GlobalOptions, *, file: Path, check: bool, **options: Any) -
     """
     from coordq.base import settings
     from coordq.fleet.spawner.fleet_file import read_file
-    from coordq.fleet.spawner.spawner import check_targets, run_fleet
-
-    fleet = read_file(file, settings.environment())
-    fleet_settings = _settings(cli, fleet, file, **options)
-    check_targets(fleet, fleet_settings)
-    if check:
-        _print_groups(cli, fleet, fleet_settings)
-        return
-    raise click.exceptions.Exit(run_fleet(fleet, fleet_settings, file_name=file.name))
-
-
-def _settings(
-    cli: GlobalOptions, fleet: FleetFile, file: Path, *, name: str, **log_settings: Any
-) -> FleetSettings:
-    """Returns the settings of the fleet; options override the file."""
     from coordq.fleet.spawner.fleet_file_fields import check_short_name
     from coordq.fleet.spawner.launch_spec import FleetSettings
     from coordq.fleet.spawner.release_links import fleet_folder
-    from coordq.fleet.spawner.spawner import host_name
+    from coordq.fleet.spawner.spawner import check_targets, host_name, run_fleet
 
-    return FleetSettings(
+    fleet = read_file(file, settings.environment())
+    # Options override the file.
+    fleet_settings = FleetSettings(
         fleet=check_short_name("fleet", name) if name else fleet.name or host_name(),
         folder=fleet_folder(file),
         url=fleet.url if cli.url is None else cli.url,
@@ -75,6 +64,11 @@ def _settings(
         consensus=export_consensus_url(cli, fleet.consensus),
         **log_settings,
     )
+    check_targets(fleet, fleet_settings)
+    if check:
+        _print_groups(cli, fleet, fleet_settings)
+        return
+    raise click.exceptions.Exit(run_fleet(fleet, fleet_settings, file_name=file.name))
 
 
 def _print_groups(cli: GlobalOptions, fleet: FleetFile, settings: FleetSettings) -> None:

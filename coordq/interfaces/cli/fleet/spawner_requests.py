@@ -49,8 +49,9 @@ def send_fleet_command(
     deadline = inf if timeout_s is None else monotonic() + timeout_s
     key = keys.inbox(keys.root(engine.namespace, 0), reply_inbox_name(command_id))
     while True:
-        answer = _next_answer(engine, key, deadline)
-        if answer is None:
+        block_s = min(BLOCK_S, max(0.01, deadline - monotonic()))
+        reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
+        if reply is None:
             if all(facts.get("name") != name for facts in engine.run(list_spawners())):
                 raise _fleet_ended(name)
             if monotonic() >= deadline:
@@ -59,25 +60,17 @@ def send_fleet_command(
                     "continues. See its state with coordq fleet status.",
                     fleet=name,
                 )
-        elif answer.get("say") == "progress":
+            continue
+        _, encoded = reply
+        answer = read_json(encoded)
+        assert isinstance(answer, dict), "only the fleet knows the random name of this key"
+        if answer.get("say") == "progress":
             on_progress(str(answer["text"]))
         elif answer.get("say") == "done":
             return name, str(answer["text"])
         else:
             code = str(answer.get("code", CoordqError.code))
             raise errors.from_code(code, str(answer.get("message")))
-
-
-def _next_answer(engine: Engine, key: str, deadline: float) -> dict[str, Any] | None:
-    """Returns the fleet's next reply, or None if no reply arrives within `BLOCK_S`."""
-    block_s = min(BLOCK_S, max(0.01, deadline - monotonic()))
-    reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
-    if reply is None:
-        return None
-    _, encoded = reply
-    answer = read_json(encoded)
-    assert isinstance(answer, dict), "only the fleet knows the random name of this key"
-    return answer
 
 
 def _fleet_name(engine: Engine, fleet: str) -> str:

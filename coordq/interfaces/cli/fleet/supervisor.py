@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import click
 
-from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import PROCESS_SECTIONS, process_options
+from coordq.interfaces.cli.process_options import PROCESS_SECTIONS, settings_options, take_settings
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -24,56 +24,10 @@ _SECTIONS: Final = {
     **PROCESS_SECTIONS,
 }
 
-_FIELDS: Final = {
-    "leader_lease": "lease_s",
-    "audit_every": "audit_every_s",
-    "dead_retention": "dead_retention_s",
-    "event_retention": "event_retention_s",
-    "stuck_after": "stuck_after_s",
-}
-"""Maps option names to `SupervisorSettings` fields, where the two differ."""
-
 
 @click.command("supervisor", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
-@option(
-    "--leader-lease",
-    "Another supervisor can lead when the leader is silent for this time.",
-    type=DURATION,
-    default="3s",
-)
-@option(
-    "--on-minority",
-    "What to do when most workers are unreachable. auto: read-only if Redis has also lost a "
-    "replica; with a consensus store, read-only without a majority of its voters.",
-    choices=("auto", "read-only", "continue"),
-    default="auto",
-)
-@option(
-    "--audit-every",
-    "Time between consistency checks of the data in Redis.",
-    type=DURATION,
-    default="1m",
-)
-@option(
-    "--dead-retention",
-    "Delete dead letters older than this. Default: keep up to 10,000.",
-    type=DURATION,
-    default=0.0,
-)
-@option(
-    "--event-retention",
-    "Delete events older than this. Default: keep about the newest 8,000.",
-    type=DURATION,
-    default=0.0,
-)
-@option(
-    "--stuck-after",
-    "Report a flow as stuck after this time without progress.",
-    type=DURATION,
-    default="5m",
-)
+@settings_options(SupervisorSettings)
 @consensus_option
-@process_options
 def supervisor_command(cli: GlobalOptions, **options: Any) -> None:
     """Elect a leader that runs schedules, watches workers and takes back expired claims.
 
@@ -82,10 +36,9 @@ def supervisor_command(cli: GlobalOptions, **options: Any) -> None:
     start or restart processes: `coordq fleet up` does. Without a supervisor, workers fire
     schedules and take back expired claims themselves.
     """
-    from coordq.fleet.supervisor.settings import SupervisorSettings
     from coordq.fleet.supervisor.supervisor import run_supervisor
 
-    fields = {_FIELDS.get(name, name): value for name, value in options.items()}
+    fields = take_settings(SupervisorSettings, options)
     settings = SupervisorSettings(
         url=cli.url, namespace=cli.namespace, consensus=export_consensus_url(cli), **fields
     )

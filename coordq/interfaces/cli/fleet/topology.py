@@ -47,26 +47,6 @@ topology_command = CLIGroup(
 )
 
 
-def _parse(
-    *, kind: str | None, members: tuple[str, ...], file: Path | None, **options: Any
-) -> tuple[str | Topology, tuple[str, ...] | None, dict[str, Any]]:
-    """Returns the arguments for `client.topology.set`.
-
-    Raises UsageError or InvalidInput (invalid-topology).
-    """
-    chosen = {name: value for name, value in options.items() if value not in (None, (), False)}
-    arguments = given_options(chosen, report="reports", group="groups", link="links")
-    if file is not None:
-        if kind or arguments:
-            raise click.UsageError("--file cannot be combined with other options.")
-        return _read(file), None, {}
-    if kind is None:
-        raise click.UsageError(f"Give the kind of topology ({', '.join(KINDS)}), or --file.")
-    if "groups" in arguments:
-        arguments["groups"] = [text.split(",") for text in arguments["groups"]]
-    return kind, members or None, arguments
-
-
 def _read(file: Path) -> Topology:
     from coordq.fleet.topology.model import invalid_topology, read_topology
 
@@ -105,16 +85,29 @@ def _read(file: Path) -> Topology:
 @reason_option
 @consensus_option
 def topology_set(
-    cli: GlobalOptions, *, expected_version: int | None, reason: str, **options: Any
+    cli: GlobalOptions,
+    *,
+    kind: str | None,
+    members: tuple[str, ...],
+    file: Path | None,
+    **options: Any,
 ) -> None:
     """Set the topology.
 
     The members are the named agents, or all agents that are online. An invalid topology is
     rejected, and the current topology stays in effect.
     """
-    topology, names, arguments = _parse(**options)
-    arguments.update(expected_version=expected_version, by=user_name(), reason=reason)
-    version = cli.client.topology.set(topology, names, **arguments)
+    change = {name: options.pop(name) for name in ("expected_version", "reason")}
+    chosen = {name: value for name, value in options.items() if value not in (None, (), False)}
+    shape = given_options(chosen, report="reports", group="groups", link="links")
+    if file is not None and (kind or shape):
+        raise click.UsageError("--file cannot be combined with other options.")
+    topology = kind if file is None else _read(file)
+    if topology is None:
+        raise click.UsageError(f"Give the kind of topology ({', '.join(KINDS)}), or --file.")
+    if "groups" in shape:
+        shape["groups"] = [text.split(",") for text in shape["groups"]]
+    version = cli.client.topology.set(topology, members or None, by=user_name(), **change, **shape)
     _print_version(cli, version)
 
 

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordq.base import settings
-from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option
-from coordq.interfaces.cli.consensus_option import export_consensus_url
+from coordq.interfaces.cli.click_base import CLICommand, CLIGroup
+from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.work.worker import (
-    WORKER_SECTIONS,
-    drain_option,
-    start_worker,
-    worker_options,
-)
-
-if TYPE_CHECKING:
-    from coordq.work.worker.rq_settings import RQSettings
+from coordq.interfaces.cli.process_options import settings_options, take_settings
+from coordq.interfaces.cli.work.worker import WORKER_SECTIONS, start_worker
+from coordq.work.process.settings import DAY_S
+from coordq.work.worker.rq_settings import RQSettings
+from coordq.work.worker.settings import WorkerSettings
 
 RQ_DEFAULT_URL: Final = "redis://localhost:6379"
 _EXAMPLES: Final = """\b
@@ -34,6 +30,15 @@ _SECTIONS: Final = {
     ),
     **WORKER_SECTIONS,
 }
+_ONLY_FOR_TASKS: Final = (
+    "concurrency",
+    "threads",
+    "queues",
+    "reload",
+    "preload",
+    "max_cached_runs",
+)
+"""The settings of a worker that do not apply to RQ's jobs."""
 _SAME_MEANING: Final = {
     "-u": "--url",
     "--results-ttl": "--result-ttl",
@@ -96,28 +101,10 @@ def _look_up(name: str, table: dict[str, str]) -> str | None:
 
 @rq_command.command("worker", cls=CommandWithRQAliases, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("queues", nargs=-1, envvar="COORDQ_RQ_WORKER_QUEUES")
-@option(
-    "--django SETTINGS",
-    "Set up this django-rq project. Default: DJANGO_SETTINGS_MODULE.",
-    default="",
-)
-@option("--flask APP", "Run jobs in this Flask-RQ application. Default: FLASK_APP.", default="")
-@option("--preload MODULE", "Import this module once, before the first job.", multiple=True)
-@option("--fair", "Take from the queues in turn (round robin).", is_flag=True)
-@option("--attempts N", "Start a job at most N times if it is killed.", type=int, default=3)
-@option("--serializer -S PATH", "json, or a dotted path. Default: pickle.", default="")
-@option("--exception-handler PATH", "A function that is called when a job fails.", multiple=True)
-@option("--job-class -j PATH", "A subclass of RQ's Job.", default="")
-@option("--queue-class PATH", "A subclass of RQ's Queue.", default="")
-@option("--worker-class -w PATH", "Such as rq.SimpleWorker, which does not fork.", default="")
-@option(
-    "--result-ttl SECONDS",
-    "How long results are kept if a job sets no result_ttl.",
-    type=int,
-    default=500,
-)
-@drain_option("1d")  # Default to the maximum, because `rq worker` waits for its job indefinitely.
-@worker_options
+@settings_options(RQSettings)
+# The drain timeout defaults to its maximum, because `rq worker` waits for its job indefinitely.
+@settings_options(WorkerSettings, without=_ONLY_FOR_TASKS, drain_timeout_s=DAY_S)
+@consensus_option
 def rq_worker(cli: GlobalOptions, **options: Any) -> None:
     """Start a worker that runs RQ's jobs, in place of `rq worker`.
 
@@ -129,31 +116,20 @@ def rq_worker(cli: GlobalOptions, **options: Any) -> None:
     """
     export_consensus_url(cli)
     rq = take_rq_settings(options)
-    start_worker(cli, targets=(), url=_redis_url(cli, rq), rq=rq, concurrency=1, **options)
+    start_worker(cli, options, targets=(), url=_redis_url(cli, rq), rq=rq, concurrency=1)
 
 
 def take_rq_settings(options: dict[str, Any]) -> RQSettings:
     """Removes the RQ-specific entries from `options`, and returns them as `RQSettings`."""
-    from coordq.work.worker.rq_settings import RQSettings
-
-    django = options.pop("django")
-    flask = options.pop("flask")
-    if django:
-        settings.django_settings_module(django)
-    elif not flask:
-        django = settings.django_settings_module() if find_spec("django") else ""
-        flask = settings.flask_app() if find_spec("flask_rq") else ""
+    fields = take_settings(RQSettings, options)
+    if fields["django"]:
+        settings.django_settings_module(fields["django"])
+    elif not fields["flask"]:
+        fields["django"] = settings.django_settings_module() if find_spec("django") else ""
+        fields["flask"] = settings.flask_app() if find_spec("flask_rq") else ""
     given = options.pop("queues") or ("default",)
     queues = ",".join(given).split(",")  # Also accept commas, like `coordq worker --queues`.
-    same = ("preload", "fair", "attempts", "serializer", "job_class", "queue_class", "worker_class")
-    return RQSettings(
-        tuple(name.strip() for name in queues),
-        django=django,
-        flask=flask,
-        exception_handlers=options.pop("exception_handler"),
-        result_ttl_s=options.pop("result_ttl"),
-        **{name: options.pop(name) for name in same},
-    )
+    return RQSettings(tuple(name.strip() for name in queues), **fields)
 
 
 def _redis_url(cli: GlobalOptions, rq: RQSettings) -> str:

@@ -138,7 +138,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "handed-over": lambda event: f"left to {event.detail}, which has its run in memory",
     "rerouted": lambda _: "its arguments do not match: left to another version of the code",
-    "held": lambda _: "the code does not match its journal: held",
+    "held": lambda _: "its replay cannot continue: held",
     "passed-over": lambda event: f"resumed by {event.detail}, despite a replay mismatch",
     "continued": lambda _: "continues as new: ready",
     "released": lambda event: _by_worker(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
-from coordq.base.untrusted_data import has_shape
+from coordq.base.untrusted_data import none_if_damaged
 from coordq.interfaces.cli.views.rates import health_text
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.tasks import HEALTH_STYLES
@@ -40,7 +40,9 @@ def fleet_fields(status: FleetStatus) -> Fields:
         since = format_age(partition.since_ms, status.now_ms)
         text = f"{len(partition.missing)} unreachable for {since}, {len(partition.returned)} back"
         fields.append((f"partition {partition.zone}", Cell(text, "bold red")))
-    return fields + [(f"fleet {fleet.get('name', '?')}", _groups(fleet)) for fleet in status.groups]
+    return fields + [
+        (f"fleet {fleet.get('name', '?')}", _groups(fleet) or "-") for fleet in status.groups
+    ]
 
 
 def _leader(status: FleetStatus) -> Cell:
@@ -75,14 +77,14 @@ def _mode(status: FleetStatus) -> Cell:
     return Cell(one_line(f"read-only for {since} by {mode.role}, {mode.who}{reason}"), "bold red")
 
 
+@none_if_damaged
 def _groups(fleet: dict[str, Any]) -> str:
     """Formats a spawner's worker groups, as in `mail 3 of 3, crawl 1 of 2 (drained)`."""
-    groups = fleet["groups"] if isinstance(fleet.get("groups"), list) else []
-    return one_line(", ".join(_group(group) for group in groups if isinstance(group, dict))) or "-"
+    return one_line(", ".join(map(_group, fleet["groups"])))
 
 
 def _group(group: dict[str, Any]) -> str:
-    workers = group["workers"] if has_shape(group.get("workers"), [dict]) else []
+    workers = group.get("workers", [])
     running = sum(bool(worker.get("pid")) for worker in workers)
     state = group.get("state", "running")
     note = "" if state == "running" else f" ({state})"

@@ -24,13 +24,14 @@ def flow_fields(flow: FlowView) -> Fields:
     ]
     labels = flow.about.get("labels") or {}
     progressed = flow.progressed_ms and not flow.ended
+    expires = flow.ended and flow.state != "failed" and not flow.failed
     optional = {
         "cause": one_line(flow.cause or ""),
         "duration": _duration(flow) if flow.ended else "",
         "last progress": f"{format_age(flow.progressed_ms)} ago" if progressed else "",
         "description": _description(flow),
         "labels": one_line(", ".join(f"{name}={value}" for name, value in labels.items())),
-        "kept for": format_duration(flow.ttl_s * 1000) if flow.ended else "",
+        "kept for": format_duration(flow.ttl_s * 1000) if expires else "",
     }
     return fields + [(name, text) for name, text in optional.items() if text]
 

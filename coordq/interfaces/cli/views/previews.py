@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.wording import pluralize
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.resume.model import ResumePreview
-    from coordq.work.tasks.rewind.model import RewindPreview
+    from coordq.work.journal.resume.model import ResumePreview
+    from coordq.work.journal.rewind.model import RewindPreview
 
 NAMED_MAX: Final = 20
 IDS_MAX: Final = 3
@@ -33,15 +33,11 @@ def preview_lines(previews: Sequence[ResumePreview | RewindPreview]) -> Iterator
     for title, ids_by_name in tasks.items():
         if ids_by_name:
             yield f"{title}:"
-            yield from _counted_lines(ids_by_name)
+        most_frequent = sorted(ids_by_name.items(), key=lambda pair: -len(pair[1]))
+        for name, ids in most_frequent[:NAMED_MAX]:
+            named = f" ({', '.join(sorted(ids))})" if len(ids) <= IDS_MAX else ""
+            yield f"  {pluralize(len(ids), 'task')}: {name}{named}"
+        if rest := most_frequent[NAMED_MAX:]:
+            yield f"  and {len(rest):,} more, which --dry-run --json lists"
     if amount := sum(getattr(preview, "drops_checkpoint", False) for preview in previews):
         yield f"The checkpoint is dropped in {pluralize(amount, 'task')}."
-
-
-def _counted_lines(ids_by_name: dict[str, set[str]]) -> Iterator[str]:
-    most_frequent = sorted(ids_by_name.items(), key=lambda pair: -len(pair[1]))
-    for name, ids in most_frequent[:NAMED_MAX]:
-        named = f" ({', '.join(sorted(ids))})" if len(ids) <= IDS_MAX else ""
-        yield f"  {pluralize(len(ids), 'task')}: {name}{named}"
-    if rest := most_frequent[NAMED_MAX:]:
-        yield f"  and {len(rest):,} more, which --dry-run --json lists"

@@ -6,12 +6,11 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from shutil import get_terminal_size
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.terminal import Line, printable, write_lines
 from coordq.interfaces.text_format import format_number, json_text
 
-T = TypeVar("T")
 GAP: Final = 2
 TRUNCATED_WIDTH_MIN: Final = 12
 SHORT_TEXT_MAX: Final = 26
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[T]):
+class Column[T]:
     """A column of a table, and what happens to it when the terminal is too narrow."""
 
     title: str
@@ -60,7 +59,7 @@ class Cell:
     style: str = ""
 
 
-Columns = Sequence[Column[T]]
+type Columns[T] = Sequence[Column[T]]
 Fields = list[tuple[str, str | Cell]]
 """The (label, value) pairs that `print_fields` prints."""
 
@@ -90,7 +89,7 @@ def print_json_line(value: Any) -> None:
     print_text(json_text(value))
 
 
-def print_table(columns: Columns[T], items: Iterable[T], *, empty: str = "") -> None:
+def print_table[T](columns: Columns[T], items: Iterable[T], *, empty: str = "") -> None:
     """Print a table. On a terminal, print `empty` to stderr when there are no rows."""
     listed = list(items)
     if not on_terminal():
@@ -142,7 +141,7 @@ def print_rich(renderable: RenderableType) -> None:
     EscapingConsole().print(renderable)
 
 
-def table(columns: Columns[T], items: Iterable[T]) -> Table:
+def table[T](columns: Columns[T], items: Iterable[T]) -> Table:
     """Returns a table for rich. It has no borders, so that people can copy from it."""
     from rich.cells import cell_len
 
@@ -167,7 +166,7 @@ def table(columns: Columns[T], items: Iterable[T]) -> Table:
     return grid
 
 
-def column_widths(
+def column_widths[T](
     columns: Columns[T], lengths: Sequence[Sequence[int]], space: int
 ) -> dict[int, int]:
     """Returns the widths of the columns that are shown, by their index.
@@ -208,7 +207,9 @@ def _free_space(widths: dict[int, int], space: int) -> int:
     return space - sum(widths.values()) - GAP * (len(widths) - 1)
 
 
-def _widen(columns: Columns[T], widths: dict[int, int], index: int, width: int, space: int) -> None:
+def _widen[T](
+    columns: Columns[T], widths: dict[int, int], index: int, width: int, space: int
+) -> None:
     """Widens a column up to `width`, hiding less important columns if necessary."""
     missing = width - widths[index]
     lesser = [other for other in widths if columns[other].drop > columns[index].drop]
@@ -218,12 +219,12 @@ def _widen(columns: Columns[T], widths: dict[int, int], index: int, width: int, 
     widths[index] += max(0, min(missing, _free_space(widths, space)))
 
 
-def _cells(columns: Columns[T], item: T) -> list[str | Cell]:
+def _cells[T](columns: Columns[T], item: T) -> list[str | Cell]:
     values = (column.value(item) for column in columns)
     return [format_number(value) if isinstance(value, int) else value for value in values]
 
 
-def _width(column: Column[T], lengths: Sequence[int]) -> int:
+def _width[T](column: Column[T], lengths: Sequence[int]) -> int:
     """Returns the smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
@@ -249,7 +250,7 @@ def _shown(cell: str | Cell) -> str:
     return text if len(text) <= CELL_MAX else text[: CELL_MAX - 1] + "…"
 
 
-def fitting_columns(columns: Columns[T], widths: Sequence[int], space: int) -> list[int]:
+def fitting_columns[T](columns: Columns[T], widths: Sequence[int], space: int) -> list[int]:
     """Indexes of the columns that fit into `space` characters."""
     kept = list(range(len(columns)))
     while sum(widths[index] + GAP for index in kept) - GAP > space:

@@ -28,18 +28,18 @@ from coordq.interfaces.text_format import (
     one_line,
     value_text,
 )
+from coordq.work.journal.summary import StepSummary, start_of
 from coordq.work.tasks.history.model import failure_as_error
-from coordq.work.tasks.journal.summary import StepSummary, start_of
 from coordq.work.tasks.model import format_attempt, format_failed_step, format_state
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
+    from coordq.work.journal.timeline import ListedStep
     from coordq.work.tasks.audit.calls import AuditFinding
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
-    from coordq.work.tasks.journal.timeline import ListedStep
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.options.spec import TaskSpec
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue
@@ -50,6 +50,11 @@ _SUMMARY_TEXT_MAX: Final = 200
 def state_cell(state: str) -> Cell:
     """Returns a coloured table cell for a task state or an event kind."""
     return Cell(state, STYLES.get(state, ""))
+
+
+def time_and_age(ms: int) -> str:
+    """Formats a past time, followed by how long ago it was."""
+    return f"{format_time(ms)} ({format_age(ms)} ago)"
 
 
 def _task_note(task: Task) -> str:
@@ -64,16 +69,12 @@ def _task_note(task: Task) -> str:
         error = {**error, "reason": ""}
     text = note(error, None if task.state.ended else task.worker)
     if task.due_in_ms is not None:
-        due = _due(task.due_in_ms)
+        length = format_duration(abs(task.due_in_ms))
+        due = f"due in {length}" if task.due_in_ms >= 0 else f"due {length} ago"
         text = f"{due}; {text}" if text else due
     if not job_id_of(task):
         return text or ("result expired" if task.expired else "")
     return one_line(f"{(task.args or {}).get('description', '')} {text}")
-
-
-def _due(in_ms: int) -> str:
-    length = format_duration(abs(in_ms))
-    return f"due in {length}" if in_ms >= 0 else f"due {length} ago"
 
 
 TASK_COLUMNS: Final[Columns[Task]] = (
@@ -118,7 +119,7 @@ def task_fields(task: Task) -> Fields:
         ("name", task.name),
         ("queue", task.queue),
         ("state", state_cell(format_state(task))),
-        ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
+        ("since", time_and_age(task.since_ms)),
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
         ("attempt", _attempt(task)),
@@ -184,7 +185,7 @@ def expired_task_fields(summary: TaskSummary) -> Fields:
         "queue": summary.queue,
         "tenant": summary.tenant,
         "state": state_cell(summary.state.value),
-        "since": f"{format_time(summary.ended_ms)} ({format_age(summary.ended_ms)} ago)",
+        "since": time_and_age(summary.ended_ms),
         "created": format_time(summary.created_ms),
         "attempt": str(summary.attempt),
         "worker": summary.worker,

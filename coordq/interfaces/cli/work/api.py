@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 import click
@@ -33,8 +32,7 @@ def api_command(cli: GlobalOptions, **http: Any) -> None:
 
     async def main(serve: Any, url: str) -> None:
         async with await connect_for_server(cli) as client:
-            announce = partial(cli.print, {"url": url}, f"HTTP API at {url}")
             app = create_app(client, access=None)
-            await serve(app, on_ready=announce, make_error=problem_response)
+            await serve(app, url, f"HTTP API at {url}", make_error=problem_response)
 
-    run_server("api", main, **http)
+    run_server(cli, "api", main, **http)

@@ -22,7 +22,6 @@ from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import json_text
 
 if TYPE_CHECKING:
-    from coordq.engine.async_engine import AsyncEngine
     from coordq.work.handlers.agent import Agent
     from coordq.work.worker.replay_check import ReplayResult
 
@@ -125,19 +124,10 @@ async def _check(
     concurrency: int,
 ) -> tuple[list[ReplayResult], bool]:
     """Replays the tasks, and returns (their results, whether any handler timed out)."""
-    from coordq.work.worker.child.backend.context_clients import ContextClients
-    from coordq.work.worker.replay_check import check_namespace, open_checker
-
-    async with await _connect(cli) as engine:
-        clients = ContextClients(engine.address, engine.shards)
-        async with open_checker(agents, clients, timeout_s=timeout) as checker:
-            results = await check_namespace(engine, checker, names=name, concurrency=concurrency)
-            return results, checker.has_timed_out
-
-
-async def _connect(cli: GlobalOptions) -> AsyncEngine:
     from coordq.engine.async_engine import open_async_engine
     from coordq.work.handlers.default_client import worker_options
+    from coordq.work.worker.child.backend.context_clients import ContextClients
+    from coordq.work.worker.replay_check import check_namespace, open_checker
 
     url = worker_options["url"]
     namespace = worker_options["namespace"]
@@ -153,7 +143,11 @@ async def _connect(cli: GlobalOptions) -> AsyncEngine:
             "the Redis and the namespace of your workers, with --url and --namespace."
         ) from None
     cli.extend_timeout(engine)
-    return engine
+    async with engine:
+        clients = ContextClients(engine.address, engine.shards)
+        async with open_checker(agents, clients, timeout_s=timeout) as checker:
+            results = await check_namespace(engine, checker, names=name, concurrency=concurrency)
+            return results, checker.has_timed_out
 
 
 def _report(results: Sequence[ReplayResult]) -> dict[str, Any]:
@@ -192,15 +186,13 @@ def _lines(report: dict[str, Any]) -> Iterator[str]:
         if status in _ADVICE:
             yield f"  {_ADVICE[status]}"
         yield ""
-    yield _summary(report["tasks"], report["counts"])
-
-
-def _summary(total: int, counts: dict[str, int]) -> str:
+    total, counts = report["tasks"], report["counts"]
     if not total:
-        return "No unfinished task has a journal or an open wait."
+        yield "No unfinished task has a journal or an open wait."
+        return
     unchecked = counts["unchecked"] + counts["unknown"]
     mismatches = total - counts["fits"] - unchecked
-    return (
+    yield (
         f"{pluralize(total, 'task')} in progress. Matching: {counts['fits']:,}. "
         f"Not matching: {mismatches:,}. Not checked: {unchecked:,}."
     )

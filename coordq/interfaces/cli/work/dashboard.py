@@ -57,4 +57,4 @@ def dashboard_command(
         login = TokenLogin(tokens, listener.getsockname()[1], link_tokens=not_from_file)
         pages = create_app(cli.client, authorize=login.authorize, read_only=read_only)
         app = login.wrap(pages, rules.max_open_requests)
-        run_main(serve(app, listener, without_tokens, announce, has_login=True))
+        run_main(serve(app, listener, without_tokens, announce))

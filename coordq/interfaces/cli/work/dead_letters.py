@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.wording import pluralize
@@ -26,7 +28,6 @@ from coordq.interfaces.cli.work.tasks.list_show import (
     filter_options,
     print_page,
     read_filters,
-    until_now,
 )
 from coordq.interfaces.text_format import format_age
 
@@ -71,18 +72,17 @@ def dead_letter_list(cli: GlobalOptions, *, group_by_error: bool, **options: Any
 
 def _confirmed(
     cli: GlobalOptions, action: str, ids: tuple[str, ...], *, all: bool, yes: bool, **options: Any
-) -> dict[str, Any]:
+) -> Sequence[str]:
     """Asks the user to confirm an action on the selected dead letters.
 
-    Returns the filters to pass to the client method that performs the action.
+    Returns their IDs, so that the action applies to those that the user was asked about.
     """
     dry_run = options.pop("dry_run")
     filters = read_filters(cli, options)
     check_selection(ids, filtered=all or bool(filters))
-    filters = filters if yes or ids else until_now(cli, filters)
-    count = len(set(ids)) or cli.client.dead_letters.count(**filters)
-    confirm_count(cli, action, "dead letter", count, yes=yes, dry_run=dry_run)
-    return {**filters, "everything": all}
+    selected = list(dict.fromkeys(ids)) or cli.client.dead_letters.ids(**filters)
+    confirm_count(cli, action, "dead letter", len(selected), yes=yes, dry_run=dry_run)
+    return selected
 
 
 @dead_letter_command.command("requeue")
@@ -104,10 +104,9 @@ def dead_letter_requeue(
         options["yes"] = True
     selected = _confirmed(cli, "Requeue", ids, **options)
     kept: dict[str, str] = {}
+    requeue = partial(cli.client.dead_letters.requeue, current_options=current_options)
     with printing_warnings(cli):
-        requeued = cli.client.dead_letters.requeue(
-            *ids, current_options=current_options, on_kept=kept.__setitem__, **selected
-        )
+        requeued = requeue(*selected, on_kept=kept.__setitem__) if selected else 0
     if not kept:
         print_changed(cli, "requeued", requeued, ids)
         return
@@ -123,7 +122,7 @@ def dead_letter_purge(cli: GlobalOptions, *, ids: tuple[str, ...], **options: An
 
     selected = _confirmed(cli, "Permanently delete", ids, **options)
     kept: dict[str, str] = {}
-    deleted = cli.client.dead_letters.purge(*ids, on_kept=kept.__setitem__, **selected)
+    deleted = cli.client.dead_letters.purge(*selected, on_kept=kept.__setitem__) if selected else 0
     if not kept:
         print_changed(cli, "deleted", deleted, ids)
         return

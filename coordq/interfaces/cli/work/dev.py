@@ -61,7 +61,9 @@ def dev_command(
     export_consensus_url(cli)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
-    environment = _environment(cli)
+    # All three processes use the Redis and the namespace of this command.
+    chosen = {"COORDQ_URL": cli.url, "COORDQ_NAMESPACE": cli.namespace, "PYTHONUNBUFFERED": "1"}
+    environment = settings.environment(**{name: value for name, value in chosen.items() if value})
     address = cli.client.engine.address
     command = ["worker", *resolved, "--reload"]
     command += ["--processes", str(processes), "--drain-timeout", f"{DRAIN_S:g}s"]
@@ -106,12 +108,6 @@ def _interrupt(number: int, _frame: object) -> None:
     """Treat SIGTERM and SIGHUP like Ctrl-C, so that no process is left behind."""
     signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
-
-
-def _environment(cli: GlobalOptions) -> dict[str, str]:
-    """Returns the environment for processes that use the same Redis and namespace."""
-    chosen = {"COORDQ_URL": cli.url, "COORDQ_NAMESPACE": cli.namespace, "PYTHONUNBUFFERED": "1"}
-    return settings.environment(**{name: value for name, value in chosen.items() if value})
 
 
 def _watch(worker: Process, others: list[Process], client: Client) -> int:

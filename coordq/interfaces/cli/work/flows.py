@@ -45,6 +45,7 @@ Examples:
   coordq flow graph audit.yaml --format mermaid
 """
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
+"""The states of `coordq/work/flows/api.py`, which `--help` would otherwise have to import."""
 _id_argument = click.argument("flow_id", type=ID, metavar="ID")
 _file_argument = click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 _set_option = option("--set", "Value of a ${name} in the file.", multiple=True, type=PAIR)

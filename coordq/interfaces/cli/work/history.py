@@ -21,7 +21,8 @@ from coordq.interfaces.cli.views.table import (
     print_table,
     print_text,
 )
-from coordq.interfaces.text_format import format_age, format_number, format_size, format_time
+from coordq.interfaces.cli.views.tasks import time_and_age
+from coordq.interfaces.text_format import format_number, format_size, format_time
 
 if TYPE_CHECKING:
     from coordq.work.tasks.history.model import Deploy, HistoryInfo
@@ -138,13 +139,10 @@ def history_set(cli: GlobalOptions, **limits: Any) -> None:
 
 
 def _info_fields(info: HistoryInfo) -> Fields:
-    since = "-"
-    if info.since_ms:
-        since = f"{format_time(info.since_ms)} ({format_age(info.since_ms)} ago)"
     return [
         ("tasks", format_number(info.tasks)),
         ("size", format_size(info.bytes)),
-        ("reaches back to", since),
+        ("reaches back to", time_and_age(info.since_ms) if info.since_ms else "-"),
         ("max tasks", format_number(info.max_tasks)),
         ("max age", format_duration(info.max_age_ms)),
         ("max bytes", format_size(info.max_bytes)),

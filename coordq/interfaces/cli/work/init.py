@@ -80,8 +80,23 @@ def init_command(cli: GlobalOptions, *, folder: Path) -> None:
 
     DIR is the folder of the project, by default the current one. No file is overwritten.
     """
-    files = _files(folder)
-    _check_no_conflict(folder, files)
+    from coordq.work.worker.child.startup.loader import builtin_workers
+
+    name = folder.resolve().name
+    fleet = re.sub(r"[^A-Za-z0-9_.-]", "-", name).lstrip(".-")[:40] or "fleet"
+    files = {
+        folder / "workers/echo.py": (builtin_workers() / "echo.py").read_text(encoding="utf-8"),
+        folder / "fleet.toml": _FLEET.format(name=fleet),
+        folder / "README.md": _README.format(name=name),
+    }
+    if folder.exists() and not folder.is_dir():
+        raise InvalidInput(f"{folder} is a file, not a folder.")
+    existing = [path for path in (folder / "workers", *files) if path.exists()]
+    if existing:
+        raise Refused(
+            f"{existing[0]} exists already; nothing was changed. Use another folder.",
+            existing=[str(path) for path in existing],
+        )
     try:
         for path, text in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -96,27 +111,3 @@ def init_command(cli: GlobalOptions, *, folder: Path) -> None:
         "",
         f"Next: {change_folder}coordq dev",
     )
-
-
-def _files(folder: Path) -> dict[Path, str]:
-    """Returns the text of each file of the project."""
-    from coordq.work.worker.child.startup.loader import builtin_workers
-
-    name = folder.resolve().name
-    fleet = re.sub(r"[^A-Za-z0-9_.-]", "-", name).lstrip(".-")[:40] or "fleet"
-    return {
-        folder / "workers/echo.py": (builtin_workers() / "echo.py").read_text(encoding="utf-8"),
-        folder / "fleet.toml": _FLEET.format(name=fleet),
-        folder / "README.md": _README.format(name=name),
-    }
-
-
-def _check_no_conflict(folder: Path, files: dict[Path, str]) -> None:
-    if folder.exists() and not folder.is_dir():
-        raise InvalidInput(f"{folder} is a file, not a folder.")
-    existing = [path for path in (folder / "workers", *files) if path.exists()]
-    if existing:
-        raise Refused(
-            f"{existing[0]} exists already; nothing was changed. Use another folder.",
-            existing=[str(path) for path in existing],
-        )

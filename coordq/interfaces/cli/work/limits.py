@@ -55,6 +55,7 @@ limit_command = CLIGroup(
     "Run the tasks of each key one at a time, in the order of enqueueing.",
     default=None,
 )
+@option("--unlimited", "Remove all settings, and let the tasks run.", is_flag=True, default=None)
 def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Add a limit, or change some of its settings.
 
@@ -125,7 +126,7 @@ def _fields(view: LimitView) -> Fields:
 
 def _allows(view: LimitView) -> str:
     if view.limit is None:
-        return "anything"
+        return "nothing until it is set" if view.is_unset else "anything"
     return view.limit.describe() + ("" if view.is_exact else f", like every {view.limit.name}")
 
 
@@ -135,7 +136,7 @@ def _next_start(view: LimitView) -> str:
     if view.paused_ms:
         return f"paused for {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:
-        return "when a task ends"
+        return "when it is set" if view.is_unset else "when a task ends"
     return f"in {format_duration(view.next_start_ms)}" if view.next_start_ms else "now"
 
 

@@ -100,13 +100,15 @@ def queue_set(cli: GlobalOptions, *, name: str, **settings: Any) -> None:
 @click.argument("name")
 @yes_option
 def queue_purge(cli: GlobalOptions, *, name: str, yes: bool) -> None:
-    """Cancel all ready and scheduled tasks of a queue; running ones continue.
+    """Cancel all ready, scheduled and held tasks of a queue; running ones continue.
 
-    Their arguments are deleted, so they cannot be retried.
+    Their arguments and steps are deleted, so they cannot be retried.
     """
-    backlog = format_number(cli.client.queues.get(name).backlog)
-    confirm(f"Cancel the {backlog} ready and scheduled tasks of queue {name!r}?", yes=yes)
-    cancelled = cli.client.queues.purge(name)
+    selected = cli.client.queues.backlog_ids(name)
+    backlog = format_number(len(selected))
+    tasks = f"{backlog} ready, scheduled and held tasks of queue {name!r}"
+    confirm(f"Cancel the {tasks}? They cannot be retried.", yes=yes)
+    cancelled = cli.client.queues.purge(name, selected)
     text = f"cancelled {pluralize(cancelled, 'task')} of queue {name}"
     cli.print({"queue": name, "cancelled": cancelled}, text)
 

@@ -18,7 +18,7 @@ from coordq.interfaces.cli.task_options import arguments_options
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import json_text
 from coordq.testing.rehearsal.driver import Answers, run_rehearsal
-from coordq.work.handlers.replay.waits.waits import Approval
+from coordq.work.replay.waits.waits import Approval
 
 if TYPE_CHECKING:
     from coordq.testing.rehearsal.model import Finding

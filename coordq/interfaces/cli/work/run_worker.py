@@ -50,9 +50,13 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
     from coordq.interfaces.cli.work.worker import worker_command
 
     _check_caller()
+    known = {str(one.name): one for one in worker_command.params if isinstance(one, click.Option)}
     words = []
     for name, value in options.items():
-        words += _option_words(_find_option(worker_command, name), value)
+        if name not in known:
+            hint = did_you_mean(name, known) or ". See `coordq worker --help`."
+            raise InvalidOption(f"run_worker() has no option {name!r}{hint}", option=name)
+        words += _option_words(known[name], value)
     places: list[str] = []
     for target in targets:
         places += _agent_targets(target) if isinstance(target, Agent) else [os.fspath(target)]
@@ -101,14 +105,6 @@ def _calling_script(targets: list[str]) -> str:
             return ""
     argv = [str(script.resolve()), *sys.argv[1:]]
     return json.dumps({"argv": argv, "configured": default_client.configured_options})
-
-
-def _find_option(command: click.Command, name: str) -> click.Option:
-    options = {str(one.name): one for one in command.params if isinstance(one, click.Option)}
-    if name not in options:
-        hint = did_you_mean(name, options) or ". See `coordq worker --help`."
-        raise InvalidOption(f"run_worker() has no option {name!r}{hint}", option=name)
-    return options[name]
 
 
 def _option_words(option: click.Option, value: Any) -> list[str]:

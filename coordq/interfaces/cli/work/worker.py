@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
-from coordq.interfaces.cli.click_base import CLICommand, option, option_group
+from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
-from coordq.interfaces.cli.global_options import Function, GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
-from coordq.interfaces.cli.shared_options import PROCESS_SECTIONS, process_options, worker_targets
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.process_options import PROCESS_SECTIONS, settings_options, take_settings
+from coordq.interfaces.cli.shared_options import worker_targets
+from coordq.work.worker.settings import WorkerSettings
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -32,88 +32,11 @@ _SECTIONS: Final = {
     **WORKER_SECTIONS,
 }
 
-_FIELDS: Final = {
-    "label": "labels",
-    "heartbeat_interval": "beat_s",
-    "max_tasks_per_child": "max_tasks",
-    "lease": "lease_s",
-    "max_rss": "max_rss_mb",
-    "drain_timeout": "drain_timeout_s",
-    "stall_after": "stall_after_s",
-}
-"""Maps option names to `WorkerSettings` fields, where the two differ."""
-
-worker_options = option_group(
-    option("--processes -p", "Number of child processes.", type=int, default=1),
-    option("--label", "Metadata shown in lists.", multiple=True, type=PAIR),
-    option("--heartbeat-interval", "Time between heartbeats.", type=DURATION, default="2s"),
-    option(
-        "--lease",
-        "Other workers take over a worker's tasks after this time without a heartbeat. Default: 5 "
-        "heartbeat intervals.",
-        type=DURATION,
-        default=0.0,
-    ),
-    option("--burst -b", "Exit when no task is ready or running.", is_flag=True),
-    option(
-        "--max-tasks-per-child N", "Restart a child process after N tasks.", type=int, default=0
-    ),
-    option("--max-rss MB", "Restart a child process above this memory.", type=float, default=0.0),
-    option(
-        "--stall-after",
-        "Report a child process whose event loop is blocked for this time.",
-        type=DURATION,
-        default="10s",
-    ),
-    option(
-        "--stall-policy",
-        "kill: also kill a child process that is blocked for twice --stall-after.",
-        choices=("report", "kill"),
-        default="report",
-    ),
-    option(
-        "--release NAME",
-        "The version of your code, for the history and its charts. Default: a hash of the code.",
-        envvar="COORDQ_RELEASE",
-        default="",
-    ),
-    option(
-        "--log-tasks/--no-log-tasks",
-        "Log a line for each task that ends. Default: on.",
-        default=True,
-    ),
-    consensus_option,
-    process_options,
-)
-
-
-def drain_option(default: str) -> Callable[[Function], Function]:
-    """Returns the option --drain-timeout with this default."""
-    text = "How long to wait for running tasks after SIGTERM."
-    return option("--drain-timeout", text, type=DURATION, default=default)
-
 
 @click.command("worker", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
-@option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
-@option("--threads", "Threads for blocking code. Default: --concurrency.", type=int, default=0)
-@option(
-    "--queues -q",
-    "Queues in strict order (a,b), or with weights (a:3,b:1). By default, all queues that the "
-    "targets use take turns.",
-    type=QUEUES,
-    default=(),
-)
-@option("--reload", "Restart the child processes when a file changes.", is_flag=True)
-@option("--preload", "Import the application once, and fork new processes from it.", is_flag=True)
-@option(
-    "--max-cached-runs N",
-    "Waiting tasks that a child process keeps in memory, so that they need no replay.",
-    type=int,
-    default=200,
-)
-@drain_option("30s")
-@worker_options
+@settings_options(WorkerSettings)
+@consensus_option
 def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:
     """Start a worker that runs tasks.
 
@@ -123,16 +46,14 @@ def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: A
     again.
     """
     export_consensus_url(cli)
-    start_worker(cli, targets=worker_targets(targets), url=cli.url, **options)
+    start_worker(cli, options, targets=worker_targets(targets), url=cli.url)
 
 
-def start_worker(cli: GlobalOptions, **options: Any) -> None:
-    """Runs a worker with these options and settings, and exits with its code."""
-    from coordq.work.worker.settings import WorkerSettings
+def start_worker(cli: GlobalOptions, options: dict[str, Any], **fields: Any) -> None:
+    """Runs a worker with a command's options and further settings, and exits with its code."""
     from coordq.work.worker.worker import run_until_stopped
 
-    fields = {_FIELDS.get(name, name): value for name, value in options.items()}
-    fields["labels"] = dict(fields["labels"])
+    fields |= take_settings(WorkerSettings, options)
     fields["program"] = click.get_current_context().find_root().info_name
     settings = WorkerSettings(namespace=cli.namespace, **fields)
     raise click.exceptions.Exit(run_until_stopped(settings))

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
-from math import inf
 from typing import Any, Final
 
 from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
-    fixed_times,
     paging,
     read_filters,
     task_list,
-    until_now,
 )
+from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
 
 MESSAGES_MAX: Final = 10_000
 """The maximum number of messages that one action requeues or deletes."""
@@ -40,20 +38,23 @@ def _find(visit: Visit) -> Context:
     return context | task_list(visit, page, filters)
 
 
+def _matching_ids(visit: Visit) -> list[str]:
+    return visit.client.dead_letters.ids(**_filters(visit))
+
+
 def _ask(verb: str, text: str, visit: Visit) -> Question:
     """Builds the confirmation dialog for requeueing or deleting the matching dead letters."""
-    filters = until_now(visit, _filters(visit))
-    groups = visit.client.dead_letters.groups(**filters)
-    amount = pluralize(sum(group.count for group in groups), "dead letter")
+    ids = _matching_ids(visit)
+    groups = visit.client.dead_letters.groups(**_filters(visit))
     errors = join_names(list(dict.fromkeys(group.type for group in groups)))
-    text = f"They failed with {errors}. {text}" if groups else "None of them is left."
-    label = f"{verb} {amount}"
-    return Question(f"{label}?", text, label, fixed_times(filters), is_destructive=verb == "Delete")
+    text = f"They failed with {errors}. {text}" if ids else "None of them is left."
+    return ask_about(verb, "dead letter", ids, text)
 
 
 def _requeue(visit: Visit) -> str:
     kept: dict[str, str] = {}
-    done = visit.client.dead_letters.requeue(**_filters(visit), on_kept=kept.__setitem__)
+    ids = confirmed_ids(visit, _matching_ids)
+    done = visit.client.dead_letters.requeue(*ids, on_kept=kept.__setitem__) if ids else 0
     note = ""
     if kept:
         task_id, reason = next(iter(kept.items()))
@@ -63,7 +64,8 @@ def _requeue(visit: Visit) -> str:
 
 def _delete(visit: Visit) -> str:
     kept: dict[str, str] = {}
-    done = visit.client.dead_letters.purge(**_filters(visit), on_kept=kept.__setitem__)
+    ids = confirmed_ids(visit, _matching_ids)
+    done = visit.client.dead_letters.purge(*ids, on_kept=kept.__setitem__) if ids else 0
     note = f" Kept {len(kept):,} that unfinished flows or tasks still need." if kept else ""
     return f"Deleted {pluralize(done, 'dead letter')}.{note}"
 
@@ -78,23 +80,20 @@ def _messages(visit: Visit) -> Context:
     return {"letters": letters, "filters": filters}
 
 
-def _message_ids(visit: Visit, filters: dict[str, Any]) -> list[str]:
+def _message_ids(visit: Visit) -> list[str]:
     """Returns the ID given in the form, or else the IDs of all matching dead messages."""
     if visit.params["id"]:
         return [visit.params["id"]]
-    until_ms = filters["until"].timestamp() * 1000 if "until" in filters else inf
     letters = visit.client.bus.dead_letters.list(**_message_filters(visit), limit=MESSAGES_MAX)
-    return [letter.id for letter in letters if letter.at_ms <= until_ms]
+    return [letter.id for letter in letters]
 
 
 def _ask_about_messages(verb: str, text: str, visit: Visit) -> Question:
-    filters = until_now(visit, {})
-    label = f"{verb} {pluralize(len(_message_ids(visit, filters)), 'message')}"
-    return Question(f"{label}?", text, label, fixed_times(filters), is_destructive=verb == "Delete")
+    return ask_about(verb, "message", _message_ids(visit), text)
 
 
 def _requeue_messages(visit: Visit) -> str:
-    ids = _message_ids(visit, read_filters(visit.params))
+    ids = confirmed_ids(visit, _message_ids)
     done = visit.client.bus.dead_letters.requeue(*ids)
     left = len(ids) - done
     note = f" Skipped {left:,} whose dead letter or group no longer exists." if left else ""
@@ -102,7 +101,7 @@ def _requeue_messages(visit: Visit) -> str:
 
 
 def _delete_messages(visit: Visit) -> str:
-    ids = _message_ids(visit, read_filters(visit.params))
+    ids = confirmed_ids(visit, _message_ids)
     done = visit.client.bus.dead_letters.purge(*ids)
     return f"Deleted {pluralize(done, 'message')}."
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from coordq.base.clock import redis_now_ms
-from coordq.base.durations import parse_duration
+from coordq.base.durations import is_compact_date, parse_duration
 from coordq.errors import InvalidOption
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Context, Params, Visit
 from coordq.interfaces.masking import mask_tasks
@@ -47,23 +47,10 @@ def fixed_times(filters: dict[str, Any]) -> dict[str, str]:
     return {name: filters[name].isoformat() for name in ("since", "until") if name in filters}
 
 
-def until_now(visit: Visit, filters: dict[str, Any]) -> dict[str, Any]:
-    """Returns `filters` with `until` set to the current time at the latest.
-
-    This keeps a bulk action from affecting tasks that arrive while the user is confirming it. The
-    current time comes from Redis. If the shards' clocks differ, the earliest is used.
-    """
-    engine = visit.client.engine
-    clocks = (engine.execute(shard, "TIME") for shard in range(engine.shards))
-    now_s = min(int(seconds) + int(microseconds) / 1e6 for seconds, microseconds in clocks)
-    now = datetime.fromtimestamp(now_s, UTC)
-    return filters | {"until": min(filters.get("until", now), now)}
-
-
 def _parse_time(text: str) -> datetime:
     """Parses an ISO date (UTC by default), or an age such as "15m"."""
     with suppress(ValueError, OverflowError, OSError):
-        if (age_s := parse_duration(text)) is not None:
+        if not is_compact_date(text) and (age_s := parse_duration(text)) is not None:
             return datetime.fromtimestamp(redis_now_ms() / 1000 - age_s, UTC)
         moment = datetime.fromisoformat(text)
         return moment if moment.tzinfo else moment.replace(tzinfo=UTC)

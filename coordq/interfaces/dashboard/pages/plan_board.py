@@ -151,7 +151,7 @@ def _read_shared_budget(client: Client, tasks: Collection[ItemTask]) -> Budget |
     try:
         of_first = client.tasks.budgets(task_ids[0])
         of_latest = client.tasks.budgets(task_ids[-1])
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return None
     owners = {budget.task_id for budget in of_first} - set(task_ids)
     shared = [budget for budget in of_latest if budget.task_id in owners]
@@ -168,7 +168,7 @@ def _read_report(client: Client, card: _ItemCard) -> str:
         return ""
     try:
         record = client.tasks.get(task.id, load_blobs=False)
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return ""
     return str(TaskMask(client, record).value(text))
 

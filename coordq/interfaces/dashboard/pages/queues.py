@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
 
 
 def _queues(visit: Visit) -> Context:
@@ -32,14 +34,23 @@ def _resume(visit: Visit) -> str:
     return f"Resumed the queue {visit.client.queues.resume(visit.params['queue']).name}."
 
 
+def _backlog_ids(visit: Visit) -> list[str]:
+    return visit.client.queues.backlog_ids(visit.params["queue"])
+
+
 def _ask_purge(visit: Visit) -> Question:
-    queue = visit.client.queues.get(visit.params["queue"])
-    text = f"All ready and scheduled tasks are cancelled. It has {queue.backlog:,} of them now."
-    return Question(f"Purge the queue {queue.name}?", text, "Purge the queue")
+    ids = _backlog_ids(visit)
+    text = (
+        "All ready, scheduled and held tasks are cancelled, and cannot be retried. "
+        f"It has {len(ids):,} of them now."
+    )
+    title = f"Purge the queue {visit.params['queue']}?"
+    return replace(ask_about("Cancel", "task", ids, text), title=title, button="Purge the queue")
 
 
 def _purge(visit: Visit) -> str:
-    return f"Cancelled {pluralize(visit.client.queues.purge(visit.params['queue']), 'task')}."
+    done = visit.client.queues.purge(visit.params["queue"], confirmed_ids(visit, _backlog_ids))
+    return f"Cancelled {pluralize(done, 'task')}."
 
 
 PAGES: Final = (Page("/queues", "Queues", "queues.html", _queues),)

@@ -12,18 +12,12 @@ from coordq.base.ids import as_id
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
-from coordq.interfaces.dashboard.pages.filters import (
-    fixed_times,
-    paging,
-    read_filters,
-    task_list,
-    until_now,
-)
+from coordq.interfaces.dashboard.pages.filters import paging, read_filters, task_list
+from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.task_history import (
     child_label,
     count_restarts,
-    count_unfinished,
     find_summary,
     history_start_ms,
     read_summary_and_errors,
@@ -34,7 +28,7 @@ from coordq.interfaces.task_history import (
 )
 from coordq.interfaces.text_format import json_text
 from coordq.interfaces.text_search import describe_search, text_filter
-from coordq.work.tasks.journal.timeline import ListedStep, list_steps
+from coordq.work.journal.timeline import ListedStep, list_steps
 from coordq.work.tasks.model import HELD, RETRYING, TaskState
 from coordq.work.tasks.options.builtin_names import PLAN, VERDICT
 
@@ -297,17 +291,18 @@ def _resume(visit: Visit) -> str:
     return f"The task is {task.state} again."
 
 
+def _unfinished_ids(visit: Visit) -> list[str]:
+    return visit.client.tasks.unfinished_ids(**read_filters(visit.params, "state"))
+
+
 def _ask_cancel_many(visit: Visit) -> Question:
-    filters = until_now(visit, read_filters(visit.params, "state"))
-    total, exact = count_unfinished(visit.client, **filters)
-    amount = ("" if exact else "at least ") + pluralize(total, "task")
-    text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."
-    return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
+    text = "All unfinished tasks that match now are cancelled, on all pages, with their children."
+    return ask_about("Cancel", "task", _unfinished_ids(visit), text)
 
 
 def _cancel_many(visit: Visit) -> str:
-    filters = read_filters(visit.params, "state")
-    done = visit.client.tasks.cancel_many(**filters, reason=f"cancelled by {visit.user}")
+    ids = confirmed_ids(visit, _unfinished_ids)
+    done = visit.client.tasks.cancel_many(*ids, reason=f"cancelled by {visit.user}") if ids else 0
     return f"Cancelled {pluralize(done, 'task')}."
 
 

@@ -18,7 +18,7 @@ from coordq.base import features
 from coordq.base.durations import Duration, format_duration
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
-from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.untrusted_data import none_if_damaged
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
@@ -41,6 +41,7 @@ from coordq.work.tasks.calls.claim import as_task_claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
+from coordq.work.tasks.claim_secrets import masking_secrets_of, secrets_of
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.spec import MAX_ATTEMPTS
@@ -54,7 +55,6 @@ from coordq.work.tasks.stored_error import (
     error_body,
     short_error,
 )
-from coordq.work.tasks.values.secret_arguments import masking_secrets_of, secrets_of
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -168,14 +168,14 @@ class ClaimedTask(APIBase):
         """
         shard = shard_of(self.id)
         root = keys.root(self._namespace, shard)
-        holder, reason = self._engine.execute(
+        holder, reason = self._engine.execute_text(
             shard, "HMGET", keys.put_backs(root, self.id), "holder", "reason"
         )
         report = self._engine.execute(shard, "GET", keys.progress(root, self.id))
         last = parse_progress(report) or Progress(0)
         facts = {
-            "agent": holder and holder.decode(errors="replace"),
-            "ended": reason and reason.decode(errors="replace"),
+            "agent": holder,
+            "ended": reason,
             "note": last.message,
             "done": last.done,
             "total": last.total,
@@ -412,14 +412,11 @@ class ClaimedTask(APIBase):
         return f"ClaimedTask({self.id!r}, me={self.me!r})"
 
 
+@none_if_damaged
 def _same_json(first: bytes, second: bytes) -> bool:
     """Compares two JSON documents, ignoring key order. Unlike with `==`, 1 differs from true."""
-    try:
-        first_sorted = json.dumps(read_json(first), sort_keys=True)
-        second_sorted = json.dumps(read_json(second), sort_keys=True)
-    except READ_ERRORS:
-        return False
-    return first_sorted == second_sorted
+    first_sorted = json.dumps(read_json(first), sort_keys=True)
+    return first_sorted == json.dumps(read_json(second), sort_keys=True)
 
 
 def claim_task(

@@ -37,6 +37,8 @@ from coordq.work.explain.sentences import (
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
+from coordq.work.journal._sync.api import get_children, get_steps
+from coordq.work.journal.rewind._sync.api import read_advice
 from coordq.work.limits._sync.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
@@ -46,13 +48,11 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history._sync.api import find_summary
-from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.listing._sync.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues._sync.stats import read_workers
-from coordq.work.tasks.rewind._sync.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """The maximum number of a task's children that an explanation reads."""
@@ -102,7 +102,7 @@ def _read_claimants(engine: Engine, details: queries.TaskDetails) -> list[Claima
 
 def _read_read_only(engine: Engine, shard: int) -> ReadOnlyMode | None:
     key = keys.read_only(keys.root(engine.namespace, shard))
-    return parse_read_only(engine.execute(shard, "GET", key))
+    return parse_read_only(engine.execute_text(shard, "GET", key))
 
 
 def _explain_stalled_children(engine: Engine, task: Task) -> str:
@@ -188,7 +188,7 @@ def _explain_place(engine: Engine, place: OrderedPlace) -> str:
     """
     try:
         first = engine.run(queries.get_task(place.first_id))
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         advice = "Its record cannot be read. Free the key with `coordq queue audit --repair`."
         return explain_place(place, "unknown", advice)
     return explain_place(place, first.task.name, _explain_state(engine, first))
@@ -247,10 +247,10 @@ def _handed_over_to(engine: Engine, task: Task) -> str | None:
         return None
     shard = shard_of(task.id)
     root = keys.root(engine.namespace, shard)
-    reservation: bytes | None = engine.execute(shard, "GET", keys.reservation(root, task.id))
+    reservation = engine.execute_text(shard, "GET", keys.reservation(root, task.id))
     if reservation is None:
         return None
-    process, _, _ = reservation.decode(errors="replace").partition(" ")
+    process, _, _ = reservation.partition(" ")
     offer = engine.execute(shard, "ZSCORE", keys.reroute(root, process), task.id)
     return None if offer is None else process
 
@@ -265,7 +265,7 @@ def _explain_step_retries(engine: Engine, task: Task) -> str:
         return ""
     try:
         steps = get_steps(engine, task.id, load_blobs=False)
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return ""
     return explain_step_retries(task, steps)
 

@@ -21,8 +21,7 @@ from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_set
-from coordq.engine.codes import LENGTH
-from coordq.engine.schema import read_time
+from coordq.engine.codes import LENGTH, TASKS
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, UnrecognizedData
@@ -42,8 +41,6 @@ TASKS_MAX: Final = 1000
 LIMITERS_MAX: Final = 5000
 """The maximum number of limiters with waiting tasks that `find_deadlocks` checks."""
 PAGE: Final = 100
-FRESH_MS: Final = 3000
-"""How long a handler's wait stays valid in Redis. A blocked handler renews it every second."""
 CONFIRM_EVERY_S: Final = 0.25
 _NOT_STARTED: Final = (TaskState.READY, TaskState.SCHEDULED)
 
@@ -60,8 +57,8 @@ def find_deadlocks(engine: Engine) -> list[Deadlock]:
         root = keys.root(engine.namespace, shard)
         limiters = scan_set(engine, shard, keys.limits_with_waiting(root))
         for limiter in sorted(limiters)[: LIMITERS_MAX // engine.shards]:
-            entries = engine.execute(shard, "ZRANGE", keys.limit_waiting(root, limiter), 0, 0)
-            first_ids += (entry[: LENGTH.ID].decode(errors="replace") for entry in entries)
+            entries = engine.execute_text(shard, "ZRANGE", keys.limit_waiting(root, limiter), 0, 0)
+            first_ids += (entry[: LENGTH.ID] for entry in entries)
     return (_search(engine, first_ids)).find_all()
 
 
@@ -71,8 +68,8 @@ def find_awaited_held_tasks(engine: Engine, subject: str) -> list[str]:
     sizes = [engine.execute(shard, "ZCARD", key) for shard, key in enumerate(indexes)]
     if not any(sizes):
         return []
-    now_ms = read_time(engine.execute(0, "TIME"))
-    graph = WaitGraphReader(engine, now_ms - FRESH_MS).read([subject])
+    now_ms = engine.now_ms()
+    graph = WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
     awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
     held: list[str] = []
     for ids in by_shard(awaited):
@@ -90,12 +87,12 @@ def _search(engine: Engine, ids: Sequence[str]) -> DeadlockFinder:
     blocked handler renews its wait every second, and the later reads ignore waits that were not
     renewed.
     """
-    began_ms = read_time(engine.execute(0, "TIME"))
-    suspected = WaitGraphReader(engine, began_ms - FRESH_MS).read(ids)
+    began_ms = engine.now_ms()
+    suspected = WaitGraphReader(engine, began_ms - TASKS.FRESH_WAIT_MS).read(ids)
     if not suspected.stuck:
         return suspected
-    since_ms = read_time(engine.execute(0, "TIME"))
-    deadline = monotonic() + FRESH_MS / 1000
+    since_ms = engine.now_ms()
+    deadline = monotonic() + TASKS.FRESH_WAIT_MS / 1000
     while True:
         is_last_try = monotonic() >= deadline
         confirmed = WaitGraphReader(engine, since_ms).read(ids)
@@ -229,8 +226,8 @@ class WaitGraphReader:
         if limiter.startswith(f"{UNIQUE_KEY_LIMIT}:"):
             wording = "has the same unique key as"
             key = keys.earlier_call(self._root(shard), limiter.partition(":")[2])
-            if earlier := self._engine.execute(shard, "GET", key):
-                holders = (earlier.decode(errors="replace"),)
+            if earlier := self._engine.execute_text(shard, "GET", key):
+                holders = (earlier,)
         elif limit.concurrency == 1:
             wording = f"needs the only permit of the limit {name!r}, held by"
         else:
@@ -241,8 +238,7 @@ class WaitGraphReader:
         return Need(holders, limit.concurrency, wording)
 
     def _members(self, shard: int, key: str, most: int) -> tuple[str, ...]:
-        members = self._engine.execute(shard, "ZRANGE", key, 0, most - 1)
-        return tuple(member.decode(errors="replace") for member in members)
+        return tuple(self._engine.execute_text(shard, "ZRANGE", key, 0, most - 1))
 
     def _handler_needs(self, subject: str) -> list[Need]:
         """Returns what a running handler or listener is blocked on. See `CycleDetector`."""

@@ -47,7 +47,7 @@ def prepare_nodes(
     """
     catalog = CatalogCache(engine)
     for name in {node.template.spec.name for node in nodes}:
-        catalog.warn_if_undeclared(name)
+        catalog.check_default_url(name)
     tenant = "" if all(node.template.spec.tenant for node in nodes) else current_tenant()
     prepared = []
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # A cache: many nodes have one spec.

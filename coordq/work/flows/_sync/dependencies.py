@@ -13,6 +13,7 @@ from coordq.engine.durability import with_ids
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, NotReplicated, QueueFull, RedisUnreachable
 from coordq.work.flows.calls import dependent_task_call
+from coordq.work.handlers.repeats import describe_task, outgoing, repeated_task
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.enqueue import (
@@ -66,6 +67,20 @@ def enqueue_prepared(
     on_reply: OnReply | None = None,
 ) -> list[EnqueueResult]:
     """Enqueues requests built by `prepare`, so that they wait for the tasks in `parents`."""
+    call = outgoing([request for request, _delay in checked], describe_task)
+    if call is None:
+        return _send(engine, checked, parents, on_reply)
+    new = call.new(checked)
+    results = _send(engine, new, parents, call.renumbered(on_reply)) if new else []
+    return call.complete(results, repeated_task)
+
+
+def _send(
+    engine: Engine,
+    checked: Sequence[tuple[TaskRequest, int]],
+    parents: list[str],
+    on_reply: OnReply | None,
+) -> list[EnqueueResult]:
     requests = [blobs.store_args(engine, request) for request, _delay in checked]
     ids = [request.id for request in requests]
     shards = set(map(shard_of, ids))

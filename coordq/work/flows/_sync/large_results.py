@@ -16,7 +16,7 @@ from coordq.work.flows.condition_eval import encode_condition_values
 from coordq.work.tasks.blobs._sync.api import store
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.values.payload import PAYLOAD_MAX
 
 
 def store_result(engine: Engine, claim: Claim, outcome: TaskOutcome) -> TaskOutcome:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from coordq.base import inline
 from coordq.base.clock import monotonic
@@ -25,8 +24,6 @@ from coordq.work.flows.model import CompiledFlow
 from coordq.work.tasks.calls.enqueue import describe_backlog
 from coordq.work.tasks.shards._sync.api import CHECK_S, find_room
 from coordq.work.tasks.shards.calls import Backlog, RoomNeeded, full_error
-
-T = TypeVar("T")
 
 
 def submit_flow(
@@ -77,7 +74,7 @@ def retry_flow(engine: Engine, flow_id: str) -> None:
         more = (_run_when_room(engine, next_page(), deadline=0)).more
 
 
-def _run_when_room(engine: Engine, call: Call[T | RoomNeeded], deadline: float) -> T:
+def _run_when_room[T](engine: Engine, call: Call[T | RoomNeeded], deadline: float) -> T:
     """Repeats a call until its queues have room. Raises QueueFull at the deadline."""
     while isinstance(result := engine.run(call), RoomNeeded):
         if full := find_room(engine, result):

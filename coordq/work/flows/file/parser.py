@@ -45,7 +45,7 @@ from coordq.work.flows.flow import EDGE_OPTIONS, TTL_S, Flow, as_list
 from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.options.table import NAMES
-from coordq.work.tasks.values.ambiguous_values import from_yaml
+from coordq.work.values.ambiguous_values import from_yaml
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",

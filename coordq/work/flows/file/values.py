@@ -154,7 +154,9 @@ def fill_parameters(data: Any, parameters: Mapping[str, str], path: Path, *, siz
         refuse(path, str(error))
     for name in parameters:
         if name not in used:
-            refuse(path, f"it does not use ${{{name}}}: leave out --set {name}=...")
+            refuse(
+                path, f"it does not use ${{{name}}}: leave out --set {name}=..., and any default"
+            )
     return filled
 
 

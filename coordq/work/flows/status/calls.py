@@ -10,14 +10,13 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.ids import as_id, describe_wrong_id, is_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
-from coordq.engine.call import SMALL_PAGE, Argument, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call, as_dict, chunks
+from coordq.engine.codes import FLOWS
 from coordq.errors import FlowNotFound
 from coordq.work.flows.status.view import EdgeView, FlowView, NodeView, read_flow, read_node
 
 PAGE_MAX: Final = 100
 """The maximum number of flows in one page of a listing."""
-BUILDING_MAX_MS: Final = 10_000
-"""How long a client waits for a partly stored flow to start before giving up."""
 
 
 def get_flow(flow_id: str, *, reply_to: str = "") -> Call[FlowView]:
@@ -30,7 +29,7 @@ def get_flow(flow_id: str, *, reply_to: str = "") -> Call[FlowView]:
     def read(reply: Any) -> FlowView:
         if not reply:
             raise not_found(flow_id)
-        return read_flow(flow_id, dict(zip(reply[::2], reply[1::2], strict=True)))
+        return read_flow(flow_id, as_dict(reply))
 
     return Call("flows/get", shard_of(flow_id), (flow_id, reply_to), read)
 
@@ -49,7 +48,7 @@ def notify_on_completion(ids: Sequence[str], reply_to: str) -> Call[list[str | N
             raise not_started(flow_id)
         return [view.state if view.ended else None]
 
-    return Call(call.script, call.shard, call.args, read)
+    return call.with_reader(read)
 
 
 def read_completion(entry: bytes) -> tuple[str, str]:
@@ -84,7 +83,7 @@ def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
         )
         return FlowGraphPage(nodes, tuple(EdgeView(*row) for row in graph["edges"]), pages)
 
-    return Call("flows/get_graph_page", shard_of(flow_id), (flow_id, page), read)
+    return Call("flows/get_graph_page", shard_of(flow_id), (flow_id, page), read, raw=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,14 +100,11 @@ def list_flows(shard: int, *, offset: int = 0) -> Call[FlowListPage]:
 
     def read(reply: Any) -> FlowListPage:
         looked_at, *rest = reply
-        flows = tuple(read_each("flow", _read_listed, zip(rest[::2], rest[1::2], strict=True)))
+        rows = ((flow_id, as_dict(fields)) for flow_id, fields in chunks(rest, 2))
+        flows = tuple(read_each("flow", read_flow, rows))
         return FlowListPage(flows, looked_at)
 
     return Call("flows/list", shard, (offset, PAGE_MAX), read)
-
-
-def _read_listed(flow_id: bytes, flat: list[bytes]) -> FlowView:
-    return read_flow(flow_id.decode(), dict(zip(flat[::2], flat[1::2], strict=True)))
 
 
 def not_found(flow_id: str) -> FlowNotFound:
@@ -120,7 +116,7 @@ def not_found(flow_id: str) -> FlowNotFound:
 
 def is_abandoned(view: FlowView) -> bool:
     """Returns whether a flow's submission has stalled, so that waiting for it is pointless."""
-    return view.state == "building" and redis_now_ms() - view.created_ms > BUILDING_MAX_MS
+    return view.state == "building" and redis_now_ms() - view.created_ms > FLOWS.BUILDING_MAX_MS
 
 
 def not_started(flow_id: str) -> FlowNotFound:
@@ -139,7 +135,7 @@ def check_id(flow_id: object) -> str:
     if isinstance(converted, str) and is_id(converted):
         return converted
     raise FlowNotFound(
-        f"{converted!r} is not a flow's id: {describe_wrong_id(converted)}.", id=converted
+        f"{converted!r:.80} is not a flow's id: {describe_wrong_id(converted)}.", id=converted
     )
 
 

@@ -70,7 +70,7 @@ def describe_wait(view: FlowView, node: NodeView, fields: Mapping[str, bytes]) -
     for condition in open_conditions(wait):
         if condition.get("kind") == "approval":
             causes.append(f"the approval {condition.get('key')!r}")
-            advice = f": `coordq approve {node.id}`"
+            advice = f": `coordq approve {node.id} --request {condition.get('request')}`"
         elif condition.get("kind") == "signal":
             causes.append(f"the signal {condition.get('name')!r}")
     if wait.get("ids") and "until" not in fields:

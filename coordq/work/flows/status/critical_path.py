@@ -9,6 +9,7 @@ that run after a failure are left out until a failure happens.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -88,18 +89,16 @@ def _rounded(values: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def read_durations(fields: Mapping[bytes, bytes]) -> dict[str, float]:
+def mean_durations(fields: Mapping[str, str]) -> dict[str, float]:
     """Parses the Redis hash `task-durations` into mean durations in ms, by task name.
 
     Invalid fields are ignored.
     """
     sums: dict[str, dict[str, float]] = {}
     for field, value in fields.items():
-        name, _, measure = field.decode(errors="replace").rpartition(":")
-        try:
+        name, _, measure = field.rpartition(":")
+        with suppress(ValueError):
             sums.setdefault(name, {})[measure] = float(value)
-        except ValueError:
-            continue
     return {
         name: sum_and_count["ms"] / sum_and_count["n"]
         for name, sum_and_count in sums.items()

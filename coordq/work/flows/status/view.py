@@ -13,13 +13,12 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
+from coordq.base.untrusted_data import check_shape, read_int, read_ms, reading
 from coordq.engine.codes import CALLBACK, FLAG, OPTION
-from coordq.errors import UnrecognizedData
-from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.model import BY_LETTER, TaskState
 from coordq.work.tasks.options.builtin_names import EMPTY, EXPAND
 from coordq.work.tasks.record import StatusField, status_fields
+from coordq.work.values.blob_reference import inline_part
 
 SKIPPED: Final = "skipped"
 """The state of a node that did not run because of a condition or its parents' outcome.
@@ -229,7 +228,7 @@ def _null_times(values: dict[str, Any]) -> dict[str, Any]:
     return values | dict.fromkeys(unset_times)
 
 
-def _count_succeeded(texts: Mapping[str, bytes]) -> int:
+def _count_succeeded(texts: Mapping[str, str]) -> int:
     """Computes the number of successful nodes from the flow's other counters.
 
     Redis keeps no counter of successes, which saves one write per node.
@@ -238,31 +237,31 @@ def _count_succeeded(texts: Mapping[str, bytes]) -> int:
     return ended - sum(read_int(texts.get(how, 0)) for how in ("failed", "cancelled", "skipped"))
 
 
-def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
+def _read_blocker(texts: Mapping[str, str]) -> str | None:
     """Returns why the flow is stuck, as recorded by lua/flows/mark_stuck.lua.
 
     Returns None if there is no such reason, or if it is outdated because a node has ended since.
     """
-    moved, _, rest = texts.get("stuck", b"").decode().partition(" ")
-    stuck = moved and moved == texts.get("moved", b"").decode()
+    moved, _, rest = texts.get("stuck", "").partition(" ")
+    stuck = moved and moved == texts.get("moved", "")
     return rest.partition(" ")[2] if stuck else None
 
 
-def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
+def read_flow(flow_id: str, texts: Mapping[str, str]) -> FlowView:
     """Parses the Redis hash `flow:<id>`. Raises UnrecognizedData if coordq did not write it."""
-    texts = {name.decode(): value for name, value in fields.items()}
-    try:
+    advice = f"Remove it with `coordq flow delete {flow_id}`."
+    with reading(f"The record of flow {flow_id}", advice, id=flow_id):
         return FlowView(
             id=flow_id,
-            name=texts.get("name", b"?").decode(),
-            state=texts["state"].decode(),
+            name=texts.get("name", "?"),
+            state=texts["state"],
             created_ms=read_ms(texts.get("created", 0)) or created_ms(flow_id),
             started_ms=read_ms(texts.get("started", 0)),
             ended_ms=read_ms(texts.get("ended", 0)),
             progressed_ms=read_ms(texts.get("moved", 0)),
             ttl_s=read_int(texts.get("ttl_s", 0)),
-            about=check_shape(read_json(texts.get("about") or b"{}"), dict),
-            outcome=texts.get("state" if "ended" in texts else "outcome", b"").decode() or None,
+            about=check_shape(read_json(texts.get("about") or "{}"), dict),
+            outcome=texts.get("state" if "ended" in texts else "outcome") or None,
             stuck_reason=_read_blocker(texts),
             total=read_int(texts.get("total", 0)),
             left=read_int(texts.get("left", 0)),
@@ -272,12 +271,6 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             cancelled=read_int(texts.get("cancelled", 0)),
             skipped=read_int(texts.get("skipped", 0)),
         )
-    except READ_ERRORS as error:
-        raise UnrecognizedData(
-            f"The record of flow {flow_id} holds something coordq did not write ({error}). "
-            f"Remove it with `coordq flow delete {flow_id}`.",
-            id=flow_id,
-        ) from error
 
 
 def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None) -> NodeView:
@@ -289,7 +282,7 @@ def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None)
     node = NodeView(task_id, key, name, queue, kind)
     if not status:
         return replace(node, state=GONE)
-    try:
+    with reading(f"The record of task {task_id}", id=task_id):
         fields = status_fields(status, errors="strict")
         state = BY_LETTER[fields[StatusField.STATE_AND_VERSION][0]]
         started = len(fields) > StatusField.FLAGS
@@ -312,11 +305,6 @@ def read_node(row: list[str], status: bytes, spec: bytes, outcome: bytes | None)
             is_callback=f" {OPTION.CALLBACK}=".encode() in spec,
             callback_on=_CALLBACK_ON.get(_spec_option(spec, OPTION.CALLBACK) or "", ""),
         )
-    except READ_ERRORS as error:
-        raise UnrecognizedData(
-            f"The record of task {task_id} holds something coordq did not write: {status[:60]!r}.",
-            id=task_id,
-        ) from error
 
 
 _CALLBACK_ON = {CALLBACK.ON_SUCCESS: "success", CALLBACK.ON_FAILURE: "failure"}

@@ -124,8 +124,8 @@ def _read_node_ids(engine: Engine, flow_id: str) -> list[str]:
     shard = shard_of(flow_id)
     key = keys.flow_ids(keys.root(engine.namespace, shard), flow_id)
     ids: list[str] = []
-    while page := engine.execute(shard, "LRANGE", key, len(ids), len(ids) + PAGE - 1):
-        ids += [node_id.decode() for node_id in page]
+    while page := engine.execute_text(shard, "LRANGE", key, len(ids), len(ids) + PAGE - 1):
+        ids += page
     return ids
 
 

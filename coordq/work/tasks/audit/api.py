@@ -21,18 +21,17 @@ The leading supervisor runs the same audit in the background, at a throttled rat
 from __future__ import annotations
 
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
 
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, SMALL_PAGE, Call, chunks
-from coordq.engine.codes import LENGTH
-from coordq.engine.scan import scan_pairs, scan_set
+from coordq.engine.call import PAGE, SMALL_PAGE, Call, as_text, chunks
+from coordq.engine.codes import FLOWS, LENGTH
+from coordq.engine.scan import scan_pages, scan_pairs, scan_set
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import AuditReport, ExpectedEntries, PagedCount, Suspect
 
-T = TypeVar("T")
 READY_MAX: Final = 100_000
 """The maximum number of ready tasks to buffer (about 12 MB) before checking the ready lists."""
 LIST_PAGE: Final = 1000
@@ -85,10 +84,10 @@ class Audit:
     async def _command(self, *words: str | int) -> Any:
         return await self._finish_call(self._engine.execute(self.shard, *words))
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         return await self._finish_call(self._engine.run(call))
 
-    async def _finish_call(self, pending: Awaitable[T]) -> T:
+    async def _finish_call[T](self, pending: Awaitable[T]) -> T:
         reply = await pending
         if self._after_call is not None:
             await self._after_call(self.report)
@@ -113,7 +112,7 @@ class Audit:
         routes_key = keys.routes(self.root)
         routes = frozenset(await scan_pairs(self._engine, self.shard, "ZSCAN", routes_key))
         ready: dict[str, str] = {}
-        async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
+        async for names in scan_pages(self._command, "SCAN", match=f"{self.root}*"):
             page = calls.sort_keys(self.root, names)
             unlisted = [name for name in page.indexes.pop("queue", ()) if name not in queues]
             queues.update(unlisted)
@@ -175,15 +174,14 @@ class Audit:
         for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
             holders = await self._command("MGET", *names)
-            holder_ids = [(holder or b"-").decode(errors="replace") for holder in holders]
+            holder_ids = [holder or "-" for holder in as_text(holders)]
             records = await self._records(holder_ids)
             await self._repair(calls.ended_holders(digests, records))
 
     async def _check_listeners(self, name: str) -> None:
         """Checks that the tasks registered as a signal's waiters are really waiting for it."""
-        async for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
-            waiters = [member.decode(errors="replace") for member in flat[::2]]
-            await self._repair([("listening", f"{waiter} {name}") for waiter in waiters])
+        async for flat in scan_pages(self._command, "ZSCAN", keys.signal_waiters(self.root, name)):
+            await self._repair([("listening", f"{waiter} {name}") for waiter in flat[::2]])
 
     async def _check_ready_lists(self, ready: dict[str, str]) -> None:
         """Finds ready tasks that are in no ready list.
@@ -219,10 +217,8 @@ class Audit:
         ):
             has_scores = kind != "cancel"
             scan = "ZSCAN" if has_scores else "SSCAN"
-            async for flat in _scan(self._command, (scan, key)):
-                raw_members = flat[::2] if has_scores else flat
-                members = [member.decode(errors="replace") for member in raw_members]
-                for chunk in chunks(members):
+            async for flat in scan_pages(self._command, scan, key):
+                for chunk in chunks(flat[::2] if has_scores else flat):
                     records = await self._records([_id_in(kind, member) for member in chunk])
                     await self._repair(calls.wrong_entries(kind, chunk, records))
 
@@ -281,11 +277,11 @@ class Audit:
         small: list[Suspect] = []
         for flow_id in flows:
             size = await self._command("LLEN", keys.flow_ids(self.root, flow_id))
-            if size * SLOW_PAGE <= calls.COUNTED_MAX:
+            if size * SLOW_PAGE <= FLOWS.COUNTED_MAX:
                 small.append(("flow", flow_id))
                 continue
             await self._repair([("flow", flow_id)])
-            if size > calls.COUNTED_MAX:
+            if size > FLOWS.COUNTED_MAX:
                 await self._count_large_flow(flow_id)
         await self._repair(small, size=SLOW_PAGE)
 
@@ -355,14 +351,6 @@ def _id_in(kind: str, member: str) -> str:
     return member[-LENGTH.ID :] if kind == "due" else member[: LENGTH.ID]
 
 
-async def _scan(command: Command, scan: Sequence[str], *options: str) -> AsyncIterator[list[bytes]]:
-    """Yields the pages of a scan: SCAN, or SSCAN or ZSCAN with a key."""
-    cursor = None
-    while cursor != b"0":
-        cursor, page = await command(*scan, cursor or "0", *options, "COUNT", PAGE)
-        yield page
-
-
 Command = Callable[..., Awaitable[Any]]
 RecordReader = Callable[[Sequence[str]], Awaitable[list[bytes | None]]]
 EdgeReader = Callable[[str, Sequence[bytes]], None]
@@ -386,8 +374,8 @@ class DependencyAudit:
 
         Returns a `Suspect` for each of those tasks, so that the repair script checks it.
         """
-        propagating: list[bytes] = await self._command("HKEYS", keys.edge_progress(self._root))
-        self._scan.notifying = {task_id.decode(errors="replace") for task_id in propagating}
+        propagating = await self._command("HKEYS", keys.edge_progress(self._root))
+        self._scan.notifying = set(as_text(propagating))
         return [("ripple", task_id) for task_id in sorted(self._scan.notifying)]
 
     def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
@@ -434,7 +422,7 @@ class DependencyAudit:
 
     async def _read_all(self, predecessors: calls.DependencyEdges) -> None:
         """Reads all dependencies of the shard."""
-        async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self._root}*"):
+        async for names in scan_pages(self._command, "SCAN", match=f"{self._root}*"):
             page = calls.sort_keys(self._root, names)
             for ids in chunks(page.tasks):
                 records = await self._records(ids)

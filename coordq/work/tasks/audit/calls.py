@@ -20,7 +20,15 @@ from typing import Any, Final
 from coordq.base.ids import is_id
 from coordq.base.json_fields import JSONFields
 from coordq.engine import keys
-from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.call import (
+    Argument,
+    Call,
+    NamedArguments,
+    as_text,
+    chunks,
+    named_call,
+    read_into,
+)
 from coordq.engine.codes import CALLBACK, DUE, FLAG, LENGTH, OPTION, STATE, STATES
 from coordq.work.tasks.calls.claim import WORKERS_ONLY
 from coordq.work.tasks.options.spec import NORMAL
@@ -35,6 +43,8 @@ from coordq.work.tasks.record import (
 Suspect = tuple[str, str]
 """A possible inconsistency, as (kind, subject). `tasks/repair_inconsistency` lists the kinds."""
 
+RecordStart = dict[str, str]
+"""The parts of a task record that the audit checks, by their names in `_RECORD_START`."""
 _RECORD_START: Final = re.compile(
     rb"(?P<state>[a-z])\d+(?: (?P<fence>\d+) \d+ \d+ \d+ [^ \n]+ [^ \n]+ (?P<flags>[^ \n]+))?\n"
     rb"(?P<queue>[^ \n]+) (?P<name>[^ \n]+)(?P<options>[^\n]*)\n"
@@ -73,11 +83,6 @@ _STATES_OF_INDEX: Final = {
     "held": STATES.UNFINISHED,
     "waiting": STATES.BLOCKED,
 }
-COUNTED_MAX: Final = 250
-"""The maximum number of a flow's tasks that one call counts.
-
-Larger flows are counted in pages, with `count_unfinished_page`.
-"""
 KNOWN_MAX: Final = 200_000
 """The search for stuck tasks gives up if it collects more task IDs than this (about 40 MB)."""
 _CALLBACK: Final = re.compile(
@@ -111,11 +116,11 @@ class KeyPage:
     """The Redis keys that are not task records, without prefixes, grouped by type of check."""
 
 
-def sort_keys(root: str, names: Iterable[bytes]) -> KeyPage:
+def sort_keys(root: str, names: Iterable[str]) -> KeyPage:
     """Groups a page of keys by type, omitting the types that the audit does not check."""
     page = KeyPage()
     for name in names:
-        key = name.decode(errors="replace").removeprefix(root)
+        key = name.removeprefix(root)
         prefix, colon, subject = key.partition(":")
         if prefix == "t" and is_id(subject):
             page.tasks.append(subject)
@@ -164,12 +169,13 @@ def read_records(
     for task_id, record in zip(ids, records, strict=True):
         if record is None:
             continue
-        start = _RECORD_START.match(record)
-        if start is None:
+        match = _RECORD_START.match(record)
+        if match is None:
             expected.suspects.append(("task", task_id))
             continue
-        state = start["state"].decode()
-        if start["fence"] not in {None, b"0"}:
+        start = {name: as_text(part) for name, part in match.groupdict(b"").items()}
+        state = start["state"]
+        if start["fence"] not in {"", "0"}:
             expected.fences[task_id] = int(start["fence"])
         if state in {STATE.SUCCEEDED, STATE.CANCELLED}:
             continue
@@ -183,28 +189,22 @@ def read_records(
 
 
 def _add_unfinished(
-    expected: ExpectedEntries,
-    root: str,
-    task_id: str,
-    start: re.Match[bytes],
-    routes: frozenset[str],
+    expected: ExpectedEntries, root: str, task_id: str, start: RecordStart, routes: frozenset[str]
 ) -> None:
     """Records in `expected` which indexes must list a scheduled, ready or running task."""
-    state = start["state"].decode()
-    flags = (start["flags"] or b"").decode(errors="replace")
+    flags = start["flags"]
     # Pass every task that holds permits to the repair script, because permits cannot be checked
     # here.
     if FLAG.HOLDS_PERMITS in flags:
         expected.suspects.append(("task", task_id))
-    elif f" {OPTION.LIMITS}=".encode() in start["options"]:
+    elif f" {OPTION.LIMITS}=" in start["options"]:
         expected.with_limits.append(task_id)
     if OPTION.TOTAL_TIMEOUT in _options(start) and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
         expected.due.append(DUE.TOTAL_TIMEOUT + task_id)
     if FLAG.HELD in flags:
         expected.held.append(task_id)
-    if state == STATE.RUNNING:
-        fence = (start["fence"] or b"0").decode()
-        expected.leased.append(f"{task_id}|{fence}")
+    if start["state"] == STATE.RUNNING:
+        expected.leased.append(f"{task_id}|{start['fence'] or 0}")
         if FLAG.CANCEL_REQUESTED in flags or FLAG.TOTAL_TIMEOUT_PASSED in flags:
             expected.cancels.append(task_id)
         return
@@ -214,19 +214,15 @@ def _add_unfinished(
 
 
 def _add_queued(
-    expected: ExpectedEntries,
-    root: str,
-    task_id: str,
-    start: re.Match[bytes],
-    routes: frozenset[str],
+    expected: ExpectedEntries, root: str, task_id: str, start: RecordStart, routes: frozenset[str]
 ) -> None:
     """Adds a scheduled task's `due` entry, or a ready task's list entry, to `expected`."""
-    state = start["state"].decode()
-    queue = start["queue"].decode(errors="replace")
-    route = start["name"].decode(errors="replace")
+    state = start["state"]
+    queue = start["queue"]
+    route = start["name"]
     options = _options(start)
     requirement = options.get(OPTION.REQUIREMENT, "")
-    if FLAG.LEFT_TO_WORKERS.encode() in (start["flags"] or b""):
+    if FLAG.LEFT_TO_WORKERS in start["flags"]:
         requirement += WORKERS_ONLY
     if requirement:
         route += f"@{requirement}"
@@ -240,9 +236,9 @@ def _add_queued(
         expected.ready[task_id] = keys.ready_list(root, queue, priority + route + tenant)
 
 
-def _options(start: re.Match[bytes]) -> dict[str, str]:
+def _options(start: RecordStart) -> dict[str, str]:
     """Parses a task record's priority, requirement, total timeout and tenant."""
-    return dict(_OPTION.findall(start["options"].decode(errors="replace")))
+    return dict(_OPTION.findall(start["options"]))
 
 
 def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspect]:
@@ -310,13 +306,8 @@ def _mode(epoch: int | None, *, dry_run: bool) -> tuple[Argument, Argument]:
     return "" if epoch is None else epoch, "look" if dry_run else "repair"
 
 
-def _text(raw: bytes) -> str:
-    return raw.decode(errors="replace")
-
-
-def _findings(shard: int, flat: Sequence[bytes]) -> list[AuditFinding]:
-    words = list(map(_text, flat))
-    return [AuditFinding(shard, *pair) for pair in zip(words[::2], words[1::2], strict=True)]
+def _findings(shard: int, flat: Sequence[str]) -> list[AuditFinding]:
+    return [AuditFinding(shard, *pair) for pair in chunks(flat, 2)]
 
 
 def repair_inconsistency(
@@ -351,9 +342,8 @@ def recount_queue(
     """Counts up to 100 small queues, and corrects wrong counters."""
 
     def read(reply: Any) -> QueueRecount:
-        large_names, findings, handled = reply
-        large = tuple(map(_text, large_names))
-        return QueueRecount(large, tuple(_findings(shard, findings)), handled)
+        large, findings, handled = reply
+        return QueueRecount(tuple(large), tuple(_findings(shard, findings)), handled)
 
     args = (*_mode(epoch, dry_run=dry_run), *queues)
     return Call("tasks/recount_queue", shard, args, read)
@@ -373,7 +363,7 @@ class QueuePage:
     count: int
     size: int
     """The total size of the tasks' options and arguments, in bytes."""
-    maybe_repeated: list[tuple[str, bytes, int]]
+    maybe_repeated: list[tuple[str, str, int]]
     """The queue, ID and size in bytes of each task that may also appear on another page."""
 
 
@@ -393,9 +383,8 @@ def count_queue_page(
 
     def read(reply: Any) -> QueuePage:
         token, after, amount, size, flat = reply
-        queues = map(_text, flat[::3])
-        maybe_repeated = list(zip(queues, flat[1::3], flat[2::3], strict=True))
-        return QueuePage(_text(token), _text(after), int(amount), int(size), maybe_repeated)
+        maybe_repeated = list(zip(flat[::3], flat[1::3], flat[2::3], strict=True))
+        return QueuePage(token, after, int(amount), int(size), maybe_repeated)
 
     return Call("tasks/count_queue_page", shard, (queue, where, list_name, start), read)
 
@@ -422,12 +411,7 @@ def count_unfinished_page(shard: int, flow_id: str, start: str) -> Call[FlowPage
     Args:
         start: "0" for the first page, then `FlowPage.after`.
     """
-
-    def read(reply: Any) -> FlowPage:
-        token, after, unfinished, lost = reply
-        return FlowPage(_text(token), _text(after), unfinished, lost)
-
-    return Call("flows/count_unfinished_page", shard, (flow_id, start), read)
+    return Call("flows/count_unfinished_page", shard, (flow_id, start), read_into(FlowPage))
 
 
 @dataclass(slots=True)
@@ -437,7 +421,7 @@ class PagedCount:
     token: str
     """The value of `QueuePage.token` when counting began, used to detect changes to the queue."""
     sums: Counter[str] = field(default_factory=Counter)
-    seen: set[bytes] = field(default_factory=set)
+    seen: set[str] = field(default_factory=set)
 
     def add(self, where: str, count: int, size: int) -> None:
         """Adds the number and size of the tasks found in the index `where` to the totals."""
@@ -447,7 +431,7 @@ class PagedCount:
         self.sums["scheduled" if where == "due" else "ready"] += count
         self.sums["bytes"] += size
 
-    def add_once(self, where: str, task_id: bytes, size: int) -> None:
+    def add_once(self, where: str, task_id: str, size: int) -> None:
         """Counts a task unless it was already counted on another page."""
         if task_id not in self.seen:
             self.seen.add(task_id)
@@ -503,12 +487,12 @@ def children_in(record: bytes) -> Iterator[str]:
         if option.startswith(f"{OPTION.EDGES}=".encode()):
             yield from leading_ids(option[2:].split(b","))
         elif option.startswith(f"{OPTION.FALLBACK}=".encode()):
-            yield option[2:].decode(errors="replace")
+            yield as_text(option[2:])
 
 
 def leading_ids(entries: Iterable[bytes]) -> Iterator[str]:
     """Yields the task ID at the start of each dependency edge or ready list entry."""
-    return (entry[: LENGTH.ID].decode(errors="replace") for entry in entries)
+    return (as_text(entry[: LENGTH.ID]) for entry in entries)
 
 
 def may_notify_children(record: bytes) -> bool:
@@ -589,5 +573,5 @@ class DependencyEdges:
         Args:
             edges: The task's number of dependency edges, from its `pending-parents` hash.
         """
-        amount = (edges or b"0").decode(errors="replace")
+        amount = as_text(edges or b"0")
         return f"{task_id} {amount} {','.join(sorted(self.parents[task_id]))}"

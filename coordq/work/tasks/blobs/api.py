@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from coordq.base import features
@@ -24,24 +24,19 @@ from coordq.base.json_fields import read_json
 from coordq.engine import dry_run, keys
 from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import Call, as_text, chunks
 from coordq.engine.codes import STATE
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
-from coordq.work.tasks.blobs.model import (
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.model import Task, task_not_found
+from coordq.work.tasks.record import LARGE_OUTCOME_MARK, split_record, state_letter, with_outcome
+from coordq.work.values.blob_reference import (
     INLINE_MAX,
     MARK,
     NAME,
     VALUE_MAX,
     BlobReference,
     write_reference,
-)
-from coordq.work.tasks.calls.queries import by_shard
-from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.record import (
-    LARGE_OUTCOME_MARK,
-    split_record,
-    state_letter,
-    with_outcome,
 )
 
 if TYPE_CHECKING:
@@ -50,7 +45,6 @@ if TYPE_CHECKING:
     from coordq.work.tasks.blobs.stores import FolderStore, S3Store
     from coordq.work.tasks.calls.enqueue import TaskRequest
 
-T = TypeVar("T")
 HOLD_S: Final = 3600
 """How long a new blob is protected from deletion while its task is being created."""
 SWEEP_PAGE: Final = 100
@@ -197,7 +191,7 @@ async def _read_outcomes(engine: AsyncEngine, ids: Sequence[str]) -> Any:
     return await engine.execute(shard, "MGET", *names)
 
 
-async def run_resolver(
+async def run_resolver[T](
     engine: AsyncEngine, resolver: Generator[Collection[str], Any, T], *, patient: bool = True
 ) -> T:
     """Drives a generator from `tasks/resolve_inputs.py`, sending it the records it requests.
@@ -236,9 +230,9 @@ async def sweep(engine: AsyncEngine, shard: int, *, limit: int = SWEEP_PAGE) -> 
 
     Raises BlobStoreUnavailable; those blobs are tried again later.
     """
-    checked, names = await engine.run(Call("blobs/sweep", shard, (limit,), tuple))
+    checked, names = await engine.run(Call("blobs/sweep", shard, (limit,), tuple, raw=True))
     for name in names:
-        if NAME.fullmatch(text := name.decode(errors="replace")):
+        if NAME.fullmatch(text := as_text(name)):
             await _delete(engine, f"{engine.namespace}/{text}")
         await engine.run(Call("blobs/forget", shard, (name,), bool))
     return bool(checked == limit)
@@ -267,7 +261,7 @@ async def _get(engine: AsyncEngine, reference: dict[str, Any], *, patient: bool)
     return await _use_store(engine, get, patient=patient)
 
 
-async def _use_store(
+async def _use_store[T](
     engine: AsyncEngine, work: Callable[[FolderStore | S3Store], T], *, patient: bool = True
 ) -> T:
     """Calls `work` outside the event loop, retrying while the store is unavailable."""

@@ -8,14 +8,13 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from coordq.base import features, settings
 from coordq.engine.redis_url import RedisURL, mask_password
 from coordq.errors import InvalidSetting, missing_extra
 
-T = TypeVar("T")
 S3_RETRIES: Final[Any] = {"max_retries": 1, "retry_timeout": timedelta(seconds=5)}
 """The retry settings of the S3 client. One retry is enough, because our callers also retry."""
 
@@ -83,7 +82,7 @@ class S3Store:
         """Deletes a blob if it exists."""
         self._call(lambda: self._bucket.delete(path))
 
-    def _call(self, request: Callable[[], T]) -> T:
+    def _call[T](self, request: Callable[[], T]) -> T:
         # Reject the request if a parent process used S3 before it forked this process. The S3
         # client's threads do not survive a fork, so the request would hang.
         if _first_s3_process() != os.getpid():
@@ -93,7 +92,13 @@ class S3Store:
             )
         try:
             return request()
-        except self._error as error:
+        except (self._error, FileNotFoundError) as error:
+            # obstore raises FileNotFoundError for any HTTP 404, which a missing bucket or a wrong
+            # endpoint causes too. Only the body of the answer says that the object is missing.
+            if isinstance(error, FileNotFoundError) and "NoSuchKey" in str(error):
+                raise
+            if "NoSuchBucket" in str(error):
+                raise OSError(f"the bucket of {self.shown} does not exist") from error
             raise OSError(str(error).partition("\n")[0]) from error
 
 

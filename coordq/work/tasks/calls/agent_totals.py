@@ -6,10 +6,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from coordq.engine.call import Call
+from coordq.engine.call import Call, as_dict
 
 AGENTS_PER_CALL: Final = 100
-_TEXT: Final = re.compile(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})")
+_TEXT: Final = re.compile(r"(\d{1,16}) (\d{1,16}) (\d{1,16})")
 
 
 class AgentTotals(NamedTuple):
@@ -44,11 +44,11 @@ def add_agent_totals(
     return Call("agents/add_totals", 0, (source, keep_ms, *args), bool)
 
 
-def read_totals(flat: Sequence[bytes]) -> dict[str, AgentTotals]:
+def read_totals(flat: Sequence[str]) -> dict[str, AgentTotals]:
     """Parses HASH agent-totals; unreadable entries are left out."""
     return {
-        name.decode(errors="replace"): AgentTotals(*map(int, match.groups()))
-        for name, text in zip(flat[::2], flat[1::2], strict=True)
+        name: AgentTotals(*map(int, match.groups()))
+        for name, text in as_dict(flat).items()
         if (match := _TEXT.fullmatch(text))
     }
 

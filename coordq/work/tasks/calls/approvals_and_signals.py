@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.base.durations import Duration, as_seconds
@@ -24,6 +24,7 @@ VALUE_MAX: Final = 64 * 1024
 NAME_MAX: Final = 100
 NOTE_MAX: Final = 1_000
 KEEP_MAX_S: Final = 30 * 86_400
+NONCE_S: Final = REPEAT.WINDOW_MS // 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,18 +58,17 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
 
     def read(reply: Any) -> tuple[str, list[ApprovalRequest]]:
         requests = []
-        for task, line, since_ms, until_ms, text, request_id in reply[1:]:
+        for task_id, line, since_ms, until_ms, text, request_id in reply[1:]:
             with suppress(*READ_ERRORS):  # Skip damaged records here; the audit reports them.
-                task_id = task.decode()
-                spec = read_spec(line)
+                spec = read_spec(line.encode())
                 stored = parse_object(text)
                 for wait in open_conditions(stored):
                     if wait.get("kind") != "approval" and not spec.waits_for:
                         continue
-                    proposal = read_json(wait.get("proposal", "null").encode())
+                    proposal = read_json(wait.get("proposal", "null"))
                     deadline_ms = until_ms if wait is stored else int(wait.get("until_ms", 0))
                     request = ApprovalRequest(
-                        id=wait.get("request", request_id.decode()),
+                        id=wait.get("request", request_id),
                         task_id=task_id,
                         task_name=spec.name,
                         key=wait.get("key", ""),
@@ -79,7 +79,7 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
                         deadline_ms=deadline_ms or None,
                     )
                     requests.append(request)
-        return reply[0].decode(errors="replace"), requests
+        return reply[0], requests
 
     return Call("tasks/list_approvals", shard, (first, last), read)
 
@@ -107,7 +107,7 @@ def resolve_approval(
         note: A comment on the decision.
         value: The value that the handler's wait returns, or the node's result.
         key: The key of the approval to answer. Defaults to the pending approval.
-        request: The id of the ApprovalRequest to answer. Defaults to the pending request.
+        request: The id of the ApprovalRequest to answer. Required from a task's second one on.
         nonce: Makes retries of this call idempotent. Defaults to a new nonce.
 
     Raises:
@@ -129,12 +129,12 @@ def resolve_approval(
 
     def read(reply: Any) -> None:
         match reply[0]:
-            case b"ok":
+            case "ok":
                 return
-            case b"other":
+            case "other":
                 meant = f"the request {request!r}" if request else repr(key)
                 hint = " A request is the `id` of an approval." if request else ""
-                pending_key = reply[1].decode()  # The key is empty for a flow node.
+                pending_key = reply[1]  # The key is empty for a flow node.
                 pending = f"the approval {pending_key!r}" if pending_key else "another request"
                 raise Conflict(
                     f"Task {task_id} waits for {pending} now, not for {meant}: read it again with "
@@ -142,21 +142,29 @@ def resolve_approval(
                     id=task_id,
                     key=pending_key,
                 )
-            case b"several":
+            case "several":
                 raise Conflict(
                     f"Task {task_id} waits for the first of several approvals. Name one by its key "
                     "or its request, which `coordq task approvals` lists.",
                     id=task_id,
                 )
-            case b"state":
-                state = BY_LETTER[reply[1].decode()].value
+            case "later":
+                raise Conflict(
+                    f"Task {task_id} has asked for an approval before, so name the request that "
+                    f"you have seen, with request= or --request. `coordq task approvals {task_id}` "
+                    "shows it.",
+                    id=task_id,
+                    key=reply[1],
+                )
+            case "state":
+                state = BY_LETTER[reply[1]].value
                 other = "it waits for something else" if state == "suspended" else f"it is {state}"
                 raise Conflict(
                     f"Task {task_id} does not wait for an approval: {other}.",
                     id=task_id,
                     state=state,
                 )
-            case b"foreign":
+            case "foreign":
                 raise unrecognized_record(task_id)
             case _:
                 raise task_not_found(task_id)
@@ -172,6 +180,10 @@ class SignalResult:
     """The number of tasks that the signal woke."""
     more: bool
     """Whether more tasks are waiting. If so, call again with the same nonce."""
+    has_woken: bool = field(default=False, compare=False)
+    """Whether this call or an earlier one with its nonce has woken a task."""
+    has_dropped: bool = False
+    """Whether the oldest early signal of this name was deleted to make room."""
 
 
 def send_signal(
@@ -181,7 +193,8 @@ def send_signal(
     *,
     ttl: Duration = 0,
     nonce: str,
-    nonce_s: int = REPEAT.WINDOW_MS // 1000,
+    nonce_s: int = NONCE_S,
+    early_ms: int = 0,
 ) -> Call[SignalResult]:
     """Sends a signal to up to 40 tasks of a shard that wait for it.
 
@@ -194,6 +207,7 @@ def send_signal(
         ttl: How long to keep the signal for tasks that wait later, in seconds.
         nonce: The same for all pages and shards of one signal.
         nonce_s: How long Redis remembers the nonce, in seconds.
+        early_ms: Keeps the signal for a day, for the tasks that were created up to this time.
 
     Raises:
         InvalidInput: If the name, value or ttl is invalid.
@@ -202,17 +216,18 @@ def send_signal(
     seconds = as_seconds(ttl)
     if not is_number(seconds, 0, KEEP_MAX_S):
         raise InvalidInput(f"ttl={ttl!r}: a signal is kept for 0 to {KEEP_MAX_S:,} seconds.")
-    args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce, nonce_s)
+    keep_ms = round(seconds * 1000)
+    args = (check_name("signal", name), dump_value(value), keep_ms, nonce, nonce_s, early_ms)
 
     def read(reply: Any) -> SignalResult:
-        if reply[0] == b"full":
+        if reply[0] == "full":
             raise Conflict(
                 f"Signal {name!r} was rejected: 1,000 of that name are already kept. Send it when "
                 "some have expired, and use a shorter ttl or more names.",
                 name=name,
             )
-        woken, more = reply
-        return SignalResult(woken, more == 1)
+        woken, *flags = reply
+        return SignalResult(woken, *map(bool, flags))
 
     return Call("tasks/send_signal", shard, args, read)
 
@@ -238,7 +253,7 @@ def signal_task(
 
 def dump_value(value: Any) -> bytes:
     """Returns the value of an approval or signal as JSON. Raises InvalidInput, PayloadTooLarge."""
-    from coordq.work.tasks.values.type_codec import dump_json
+    from coordq.work.values.type_codec import dump_json
 
     return dump_json("The value", value, VALUE_MAX)
 

@@ -33,11 +33,7 @@ class Cancellation:
 
 
 def cancel_task(
-    task_id: str,
-    *,
-    reason: str = "cancelled by request",
-    state: TaskState | None = None,
-    force: bool = False,
+    task_id: str, *, reason: str = "cancelled by request", force: bool = False
 ) -> Call[Cancellation]:
     """Cancels a waiting task, or asks its worker to stop it.
 
@@ -46,33 +42,29 @@ def cancel_task(
 
     def read(reply: Any) -> Cancellation:
         match reply[0]:
-            case b"cancelled":
+            case "cancelled":
                 return Cancellation(task_id, TaskState.CANCELLED)
-            case b"requested":
-                return Cancellation(task_id, TaskState.RUNNING, reply[1].decode())
-            case b"ended" | b"cleans-up":
-                return Cancellation(task_id, BY_LETTER[reply[1].decode()])
-            case b"foreign":
+            case "requested":
+                return Cancellation(task_id, TaskState.RUNNING, reply[1])
+            case "ended" | "cleans-up":
+                return Cancellation(task_id, BY_LETTER[reply[1]])
+            case "foreign":
                 raise unrecognized_record(task_id)
             case _:
                 raise task_not_found(task_id)
 
-    args = (task_id, reason[:200], state.letter if state else "", "1" if force else "")
+    args = (task_id, reason[:200], "1" if force else "")
     return Call("tasks/cancel_task", shard_of(task_id), args, read)
 
 
 def cancel_first_page(
-    task_id: str, *, reason: str, state: TaskState | None = None, force: bool = False
+    task_id: str, *, reason: str, force: bool = False
 ) -> Call[tuple[Cancellation, bool]]:
     """Cancels a task and as many of its descendants as one script call can handle.
 
-    The reply also says whether descendants remain, which later `promote_due` calls cancel. If
-    `state` is given, an unfinished task in another state counts as not found.
+    The reply also says whether descendants remain, which later `promote_due` calls cancel.
     """
-    call = cancel_task(task_id, reason=reason, state=state, force=force)
+    call = cancel_task(task_id, reason=reason, force=force)
 
-    def read(reply: Any) -> tuple[Cancellation, bool]:
-        has_more_descendants = reply[-1] == b"more"
-        return call.read(reply), has_more_descendants
-
-    return Call(call.script, call.shard, call.args, read)
+    # The reply ends with "more" if there are more descendants to cancel.
+    return call.with_reader(lambda reply: (call.read(reply), reply[-1] == "more"))

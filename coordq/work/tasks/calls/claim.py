@@ -19,7 +19,7 @@ from urllib.parse import unquote
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Argument, Call, NamedArguments, named_call
+from coordq.engine.call import Argument, Call, NamedArguments, as_text, named_call
 from coordq.engine.codes import FLAG, LEASE
 from coordq.errors import Conflict
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
@@ -30,9 +30,9 @@ from coordq.work.tasks.record import StatusField, status_fields
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim, MessageLike
     from coordq.engine.dry_run import DryRun
+    from coordq.work.journal.parsed import ParsedJournal
+    from coordq.work.journal.saved_state import SavedState
     from coordq.work.tasks.calls.question_cycle import HeldResource
-    from coordq.work.tasks.journal.parsed import ParsedJournal
-    from coordq.work.tasks.journal.saved_state import SavedState
 
 LEASE_MS: Final = LEASE.DEFAULT_MS
 FIRST_CLAIM_VERSION: Final = 2
@@ -94,7 +94,7 @@ class Claim:
     secret_defaults: dict[str, Any] | None = field(default=None, compare=False, repr=False)
     """The handler's secret default values, which do not appear in `args`."""
     secrets: list[str] | None = field(default=None, compare=False, repr=False)
-    """The secret strings in the task's arguments, cached by `secret_arguments.secrets_of`."""
+    """The secret strings in the task's arguments, cached by `claim_secrets.secrets_of`."""
     # These are class attributes, not fields. Only the claim of a message has other values.
     message = None
     replier = ""
@@ -375,29 +375,24 @@ def _total_left_ms(lines: bytes) -> int | None:
     return int(last) if last.isdigit() else None
 
 
-def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
-    granted: list[bytes],
-    wait_ms: int,
-    more: int,
-    routes: int,
-    waited_ms: int,
-    requests: Sequence[bytes] = (),
-) -> ClaimResult:
+def read_claim_result(reply: Sequence[Any]) -> ClaimResult:
     """Parses the claim fields in a reply from tasks/claim or tasks/finish."""
+    granted, wait_ms, more, routes, waited_ms, *optional = reply
     return ClaimResult(
-        tuple(map(read_claim, granted[::2], granted[1::2])),  # ids and records alternate
+        # Ids and records alternate.
+        tuple(map(read_claim, granted[::2], granted[1::2], strict=True)),
         None if wait_ms < 0 else wait_ms,
         more=more == 1,
         routes_version=routes,
         waited_ms=waited_ms,
-        permit_requests=requests or (),
+        permit_requests=(optional and optional[0]) or (),
         is_held_back=more < 0,
     )
 
 
 def claim(shard: int, request: ClaimRequest) -> Call[ClaimResult]:
     """Claims the most urgent ready tasks on a shard that match `request`."""
-    return Call("tasks/claim", shard, request.args, lambda reply: read_claim_result(*reply))
+    return Call("tasks/claim", shard, request.args, read_claim_result, raw=True)
 
 
 def claim_one(
@@ -438,7 +433,7 @@ def claim_one(
                     "one, or cancel the task."
                 )
             case b"assigned":
-                assignee = reply[1].decode(errors="replace")
+                assignee = as_text(reply[1])
                 message = f"Task {task_id} is assigned to {assignee}: leave it to that agent."
                 raise ready_conflict(message, assignee=assignee)
             case b"foreign":
@@ -453,7 +448,7 @@ def claim_one(
         "id": task_id,
         "version": version,
     }
-    return named_call("tasks/claim_one", shard_of(task_id), args, read)
+    return named_call("tasks/claim_one", shard_of(task_id), args, read, raw=True)
 
 
 def read_route(key: bytes) -> str:

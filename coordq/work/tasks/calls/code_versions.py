@@ -11,13 +11,9 @@ from typing import Any, Final
 
 from coordq.base.content_hash import short_hash
 from coordq.engine.call import Call
+from coordq.engine.codes import TASKS
 from coordq.work.tasks.queues.worker_info import WorkerInfo, read_worker_info
 
-RESTART_S: Final = 600
-"""How long a task waits for a worker with a particular code version to come back.
-
-Must match lua/bus/lib/group_versions.lua.
-"""
 RENEW_S: Final = 60
 """How often a worker registers its version."""
 
@@ -27,9 +23,9 @@ def register_code_version(
 ) -> Call[int]:
     """Records that a worker runs this code version, along with the worker's queues and agents."""
     info = json.dumps({"code_version": version, "queues": queues, "agents": agents})
-    # Keep the version for at least RESTART_S after the worker stops. The expiry counts from the
-    # last renewal, which may be more than RENEW_S before the stop. So add RENEW_S twice.
-    keep_ms = (RESTART_S + 2 * RENEW_S) * 1000
+    # Keep the version for at least TASKS.RESTART_S after the worker stops. The expiry counts from
+    # the last renewal, which may be more than RENEW_S before the stop. So add RENEW_S twice.
+    keep_ms = (TASKS.RESTART_S + 2 * RENEW_S) * 1000
     return Call("tasks/register_code_version", 0, (info, keep_ms), int)
 
 
@@ -40,8 +36,4 @@ def add_deploy(release: str, agents: Iterable[str]) -> Call[bool]:
 
 def list_code_versions() -> Call[list[WorkerInfo]]:
     """Reads the recent code versions. Each is returned as a `WorkerInfo` with that version."""
-    return Call("tasks/list_code_versions", 0, (), _read_versions)
-
-
-def _read_versions(reply: Any) -> list[WorkerInfo]:
-    return [read_worker_info(text) for text in reply]
+    return Call("tasks/list_code_versions", 0, (), lambda infos: list(map(read_worker_info, infos)))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordq.base.handler_state import current_claims
 from coordq.base.ids import shard_of
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, as_text
 from coordq.engine.codes import ENQUEUED
 from coordq.errors import CoordqError, DuplicateTask, InvalidInput, QueueFull
 from coordq.work.tasks.options.model import TaskTemplate
@@ -44,6 +45,8 @@ class EnqueueResult(NamedTuple):
     """The error message if the task was rejected because of an ordered limit (cannot-order)."""
     holder_cancelled: bool = False
     """Whether the task was rejected because a cancelled task still holds its unique key."""
+    is_repeat: bool = False
+    """Whether nothing was sent, because an earlier run of the calling task has made this call."""
 
 
 MakeCall = Callable[..., Call[EnqueueResult]]
@@ -67,11 +70,14 @@ def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[Enqueue
     )
 
     def read(reply: Any) -> EnqueueResult:
+        # The usual reply is not decoded. Wrappers of this reader may pass text instead.
         if reply[1] == _CREATED:
             return EnqueueResult(request.id)
         return _read_all(reply, [request])[0]
 
-    return Call(_script(mode), shard_of(request.id), args, read)
+    call = Call(_script(mode), shard_of(request.id), args, read)
+    call.raw = True  # A keyword argument would make the constructor much slower.
+    return call
 
 
 def on_full_argument(on_full: str, template: TaskTemplate) -> str:
@@ -112,14 +118,16 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
         args[count_index] = count
         args += (request.id, request.args)
     shard = shard_of(requests[0].id)
-    return Call(_script(on_full), shard, tuple(args), lambda reply: _read_all(reply, requests))
+    read = partial(_read_all, requests=requests)
+    return Call(_script(on_full), shard, tuple(args), read, raw=True)
 
 
 def _read_all(reply: Any, requests: Sequence[TaskRequest]) -> list[EnqueueResult]:
-    if reply[0] == b"full":
-        raise queue_full_error(reply)
     if reply.count(_CREATED) == len(requests):
         return [EnqueueResult(request.id) for request in requests]
+    reply = as_text(reply)
+    if reply[0] == "full":
+        raise queue_full_error(reply)
     return [_read_one(request, answer) for request, answer in zip(requests, reply[1:], strict=True)]
 
 
@@ -132,7 +140,7 @@ def describe_backlog(depth: int, max_backlog: int, size: int, max_bytes: int) ->
 
 def queue_full_error(reply: Any) -> QueueFull:
     """Builds a QueueFull error from a "full" reply of tasks/enqueue."""
-    name = reply[1].decode()
+    name = reply[1]
     depth, max_backlog, size, max_bytes = map(int, reply[2:])
     limit = describe_backlog(depth, max_backlog, size, max_bytes)
     advice = f"Try again in about {RETRY_AFTER_S:g} s, add workers"
@@ -154,24 +162,24 @@ def with_task_ids(error: QueueFull, ids: list[str]) -> QueueFull:
     return QueueFull(error.message, ids=ids, **error.facts)
 
 
-def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
-    if reply == _CREATED:
+def _read_one(request: TaskRequest, reply: str) -> EnqueueResult:
+    if reply == ENQUEUED.CREATED:
         return EnqueueResult(request.id)
-    if reply == ENQUEUED.NO_ROOM.encode():
+    if reply == ENQUEUED.NO_ROOM:
         return EnqueueResult(request.id, created=False, no_room=True)
-    if reply == ENQUEUED.SHED.encode():
+    if reply == ENQUEUED.SHED:
         return EnqueueResult(request.id, shed=True)
-    if reply == ENQUEUED.ID_CONFLICT.encode():
+    if reply == ENQUEUED.ID_CONFLICT:
         return EnqueueResult(request.id, created=False, id_conflict=True)
-    if reply[:1] == ENQUEUED.CANNOT_ORDER.encode():
-        return EnqueueResult(request.id, created=False, order_refusal=reply[1:].decode())
-    holder_cancelled = reply[:1] == ENQUEUED.HOLDER_CANCELLED.encode()
-    if reply[:1] != ENQUEUED.DUPLICATE.encode() and not holder_cancelled:
+    if reply[:1] == ENQUEUED.CANNOT_ORDER:
+        return EnqueueResult(request.id, created=False, order_refusal=reply[1:])
+    holder_cancelled = reply[:1] == ENQUEUED.HOLDER_CANCELLED
+    if reply[:1] != ENQUEUED.DUPLICATE and not holder_cancelled:
         raise CoordqError(
             f"tasks/enqueue answered {reply!r}, which this version does not know.",
             code="script-error",
         )
-    return EnqueueResult(reply[1:].decode(), created=False, holder_cancelled=holder_cancelled)
+    return EnqueueResult(reply[1:], created=False, holder_cancelled=holder_cancelled)
 
 
 def id_conflict_error(task_id: str) -> InvalidInput:

@@ -59,7 +59,7 @@ class TaskOutcome:
     - snooze: Run the task again later, without using an attempt.
     - release: Return the task to the front of its ready list, without using an attempt.
     - suspend: Let the task wait without occupying a slot or using an attempt.
-    - continue: Restart the task with `body` as its arguments.
+    - continue: Restart the task with `body` as its arguments. A second line has new headers.
     - hold: Keep the task for a worker whose code matches its journal. `body` is an error.
     - rate-limited: Snooze, and pause the limit named in `body` for the whole fleet.
     - reroute: Snooze, but let workers of one code version claim the task early. `body` is an error
@@ -162,7 +162,7 @@ def finish(
             outcome.condition_values or outcome.delay_ms,
             _body_to_store(outcome),
         )
-    return Call("tasks/finish", shard, tuple(args), _read)
+    return Call("tasks/finish", shard, tuple(args), _read, raw=True)
 
 
 def _body_to_store(outcome: TaskOutcome) -> bytes:
@@ -184,4 +184,4 @@ def _body_to_store(outcome: TaskOutcome) -> bytes:
 
 def _read(reply: Any) -> FinishResult:
     statuses, *claimed = reply
-    return FinishResult(tuple(map(bytes.decode, statuses)), read_claim_result(*claimed))
+    return FinishResult(tuple(map(bytes.decode, statuses)), read_claim_result(claimed))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
-from coordq.engine.call import SMALL_PAGE, Argument, Call, paged, sum_of_pages
+from coordq.engine.call import SMALL_PAGE, Argument, Call, paged, read_into, sum_of_pages
 from coordq.work.tasks.calls.claim import LEASE_MS
 
 COMMAND_TTL_S: Final = 60
@@ -63,21 +63,14 @@ class ReclaimResult:
 
 def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
     """Sends one heartbeat. It renews the worker's lease, and so keeps all its claims."""
-
-    def read(reply: Any) -> HeartbeatReply:
-        known, expires_in_ms, held, cancelled = reply
-        cancelled_keys = frozenset(map(bytes.decode, cancelled))
-        return HeartbeatReply(known != 0, expires_in_ms, held, cancelled_keys)
-
     joins = "1" if request.may_join else ""
     args: tuple[Argument, ...] = (request.worker, request.lease_ms, request.info, joins)
-    return Call("tasks/heartbeat", shard, args, read)
+    return Call("tasks/heartbeat", shard, args, read_into(HeartbeatReply))
 
 
 def list_worker_claims(shard: int, worker: str) -> Call[set[str]]:
     """Lists a worker's claims, each as `id|fence`. A claim may be missed if others change."""
-    script = "tasks/list_worker_claims"
-    return paged(script, shard, (worker,), lambda reply: set(map(bytes.decode, reply[1])))
+    return paged("tasks/list_worker_claims", shard, (worker,), lambda reply: set(reply[1]))
 
 
 def count_claims(shard: int) -> Call[list[int]]:
@@ -114,7 +107,7 @@ def reclaim_expired(
         unknown: Claims of the calling worker that none of its children knows, to release too.
     """
     args: tuple[Argument, ...] = ("" if epoch is None else epoch, limit, *unknown)
-    return Call("tasks/reclaim_expired", shard, args, lambda reply: ReclaimResult(*reply))
+    return Call("tasks/reclaim_expired", shard, args, read_into(ReclaimResult))
 
 
 def release_worker_claims(shard: int, worker: str, *, reason: str = "crash") -> Call[int]:
@@ -146,4 +139,4 @@ def release(
             also says that nothing else ran in the process.
     """
     args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
-    return paged("tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])))
+    return paged("tasks/release", shard, args, lambda reply: tuple(reply[1]))

@@ -6,7 +6,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, named_call, paged, sum_of_pages
+from coordq.engine.call import (
+    SMALL_PAGE,
+    Call,
+    NamedArguments,
+    named_call,
+    paged,
+    read_into,
+    sum_of_pages,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +57,12 @@ def cleanup(
         "cursor": cursor,
         "limit": limit,
     }
-    return named_call("tasks/cleanup", shard, args, lambda reply: TaskCleanupPage(*reply))
+    return named_call("tasks/cleanup", shard, args, read_into(TaskCleanupPage), raw=True)
+
+
+def trim_results(shard: int) -> Call[bool]:
+    """Deletes a page of old results for which there is no room. Returns whether more may remain."""
+    return Call("tasks/trim_results", shard, (), bool)
 
 
 def remove_unused_queues(
@@ -61,7 +74,7 @@ def remove_unused_queues(
     """
     script = "tasks/remove_unused_queues"
     args = (epoch, action, unused_ms, " ".join(names))
-    return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)
+    return Call(script, shard, args, lambda reply: set(reply[1]), paged=True)
 
 
 @dataclass(frozen=True, slots=True)

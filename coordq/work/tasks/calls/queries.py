@@ -8,23 +8,13 @@ from typing import Any
 
 from coordq.base.ids import Id, as_id, describe_wrong_id, is_id, shard_of
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Call, chunks
-from coordq.engine.codes import FLAG
+from coordq.engine.call import Call, as_text, chunks, read_into
+from coordq.engine.codes import FLAG, TASKS
 from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, OrderedPlace, read_limit_wait, read_ordered_place
-from coordq.work.tasks.model import (
-    HELD_RETRY_MAX_MS,
-    Task,
-    read_task,
-    task_not_found,
-    unrecognized_record,
-)
+from coordq.work.tasks.model import Task, read_task, task_not_found, unrecognized_record
 from coordq.work.tasks.queues.calls import Queue, read_queue
-from coordq.work.tasks.record import (
-    StatusField,
-    status_field,
-    status_fields,
-)
+from coordq.work.tasks.record import StatusField, status_field, status_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +100,7 @@ def check_task_id(task_id: object) -> str:
     if isinstance(converted, str) and is_id(converted):
         return converted
     raise TaskNotFound(
-        f"{converted!r} is not a task id: {describe_wrong_id(converted)}.", id=converted
+        f"{converted!r:.80} is not a task id: {describe_wrong_id(converted)}.", id=converted
     )
 
 
@@ -127,7 +117,9 @@ def get_task(task_id: Id, *, large_args: bool = True) -> Call[TaskDetails]:
         if len(reply) == 1:
             raise unrecognized_record(task_id, reply[0])
         record, args, progress, lease_left, due_in, position, fields, expires, total, *rest = reply
-        _now_ms, turn, limit_wait, permits_kept_ms, retention, put_back, place, unread = rest
+        _now_ms, turn, limit_wait, permits_kept_ms, retention, put_back, place, unread = as_text(
+            rest
+        )
         reported = parse_object(progress) if progress else None
         task = read_task(
             task_id,
@@ -139,47 +131,40 @@ def get_task(task_id: Id, *, large_args: bool = True) -> Call[TaskDetails]:
             due_in_ms=due_in,
             unread_signals=unread,
         )
-        if task.held and (due_in or 0) > HELD_RETRY_MAX_MS:
+        if task.held and (due_in or 0) > TASKS.HELD_RETRY_MAX_MS:
             task = replace(task, due_in_ms=None)
-        queue = read_queue(task.queue, fields, -1)
-        put_backs, put_back_reason = put_back or (0, b"")
+        queue = read_queue(task.queue, as_text(fields), -1)
+        put_backs, put_back_reason = put_back or (0, "")
         flags = status_field(status_fields(record), StatusField.FLAGS)
         return TaskDetails(
             task,
             queue,
             expires,
             total,
-            tenant_position=_tenant_position(turn),
+            tenant_position=read_into(TenantPosition)(turn) if turn else None,
             limit_wait=read_limit_wait(limit_wait),
             permits_kept_ms=permits_kept_ms,
             retention=_retention_status(retention),
             put_backs=put_backs,
-            put_back_reason=put_back_reason.decode(errors="replace"),
+            put_back_reason=put_back_reason,
             is_begun=FLAG.BEGUN_BY_WORKER in flags,
             place=read_ordered_place(place),
             cleans_up=FLAG.CLEANS_UP in flags,
         )
 
-    return Call("tasks/get_task", shard_of(task_id), (task_id, int(large_args)), read)
+    return Call("tasks/get_task", shard_of(task_id), (task_id, int(large_args)), read, raw=True)
 
 
 def _retention_status(reply: Any) -> RetentionStatus:
-    flags, holders, first = reply or (b"", 0, b"")
+    flags, holders, first = reply or ("", 0, "")
     return RetentionStatus(
         holders,
-        first.decode(errors="replace"),
-        purged=FLAG.PURGED.encode() in flags,
-        outcome_only=FLAG.RELEASED_NEEDS.encode() in flags,
-        was_awaited=FLAG.END_PROPAGATED.encode() in flags,
-        was_used=FLAG.OUTCOME_USED.encode() in flags,
+        first,
+        purged=FLAG.PURGED in flags,
+        outcome_only=FLAG.RELEASED_NEEDS in flags,
+        was_awaited=FLAG.END_PROPAGATED in flags,
+        was_used=FLAG.OUTCOME_USED in flags,
     )
-
-
-def _tenant_position(reply: Any) -> TenantPosition | None:
-    if not reply:
-        return None
-    weight, weights, before, tenants = reply
-    return TenantPosition(float(weight), float(weights), before, tenants)
 
 
 def notify_on_completion(ids: Sequence[str], reply_to: str = "") -> Call[list[Task | None]]:
@@ -194,9 +179,9 @@ def notify_on_completion(ids: Sequence[str], reply_to: str = "") -> Call[list[Ta
     """
 
     def read(reply: Any) -> list[Task | None]:
-        return list(map(_read_if_ended, ids, reply))
+        return list(map(_read_if_ended, ids, reply, strict=False))
 
-    return Call("tasks/notify_on_completion", shard_of(ids[0]), (reply_to, *ids), read)
+    return Call("tasks/notify_on_completion", shard_of(ids[0]), (reply_to, *ids), read, raw=True)
 
 
 def _read_if_ended(task_id: str, record: bytes | int | None) -> Task | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coordq.engine.call import Argument, Call
 
@@ -69,8 +69,4 @@ def find_question_cycle(
     args: list[Argument] = [since_ms]
     args += (json.dumps(wait._asdict() | hold._asdict()) for hold in holds)
 
-    def read(reply: Any) -> tuple[int, list[str]]:
-        next_since_ms, cycle = reply
-        return int(next_since_ms), [agent.decode() for agent in cycle]
-
-    return Call("bus/find_question_cycle", 0, tuple(args), read)
+    return Call("bus/find_question_cycle", 0, tuple(args), lambda reply: (int(reply[0]), reply[1]))

@@ -42,11 +42,11 @@ class ReadOnlyMode:
         }
 
 
-def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
+def parse_read_only(text: str | None) -> ReadOnlyMode | None:
     """Parses the value of the Redis key `read-only`. Returns None if the fleet is writable."""
     if text is None:
         return None
-    words = text.decode(errors="replace").split(" ", 3)
+    words = text.split(" ", 3)
     kind, since, who, reason = (*words, "", "", "", "")[:4]
     since_ms = int(since) if since.isdecimal() else 0
     return ReadOnlyMode(kind == "operator", who, since_ms, reason, no_majority=kind == "voters")

@@ -24,7 +24,7 @@ from coordq.work.tasks.calls.approvals_and_signals import dump_value
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.options.values import check_text
 from coordq.work.tasks.task_builder import Item
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.values.payload import PAYLOAD_MAX
 
 KEY_KEPT_MS: Final = 86_400_000
 """How long Redis remembers an idempotency key."""
@@ -106,35 +106,35 @@ def signal_with_start(
     start = enqueue(request, on_full=on_full)
 
     def read(reply: Any) -> EnqueueResult:
-        _raise_if_refused(signal, reply[0], reply[1].decode())
+        _raise_if_refused(signal, reply[0], reply[1])
         return start.read(reply)
 
     args = (signal.name, signal.value, nonce, nonce_ms, content, *start.args)
     return Call("tasks/signal_with_start", start.shard, args, read)
 
 
-def _raise_if_refused(signal: SignalRequest, status: bytes, task_id: str) -> None:
+def _raise_if_refused(signal: SignalRequest, status: str, task_id: str) -> None:
     not_sent = f"The signal {signal.name!r} was not sent"
     match status:
-        case b"too-many":
+        case "too-many":
             raise Conflict(
                 f"{not_sent}: task {task_id} has 1,000 unread signals. Send it again when the "
                 f"task has read some. `coordq why {task_id}` shows why it is waiting.",
                 id=task_id,
             )
-        case b"ending":
+        case "ending":
             raise Conflict(
                 f"{not_sent}: task {task_id} is stopping or has ended, but still holds the unique "
                 "key. Send it again when the key is free.",
                 id=task_id,
             )
-        case b"foreign":
+        case "foreign":
             raise UnrecognizedData(
                 f"{not_sent}: the unread signals of task {task_id} were not written by coordq. "
                 "Cancel that task, or purge it if it is a dead letter.",
                 id=task_id,
             )
-        case b"other":
+        case "other":
             raise InvalidInput(
                 f"{not_sent}: its idempotency key was used for another name or value. Repeat the "
                 "first call unchanged, or use a new key.",

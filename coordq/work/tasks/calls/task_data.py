@@ -1,4 +1,4 @@
-"""Script calls for a running task's checkpoint, progress and log lines."""
+"""Script calls for a running task's saved state, progress and log lines."""
 
 from __future__ import annotations
 
@@ -7,29 +7,11 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import new_id, shard_of
-from coordq.engine.call import Call
-from coordq.work.tasks.journal.calls import was_written
-from coordq.work.tasks.journal.model import NOT_COUNTED, WriteLabel
+from coordq.engine.call import Call, read_into
 
 LINES_MAX: Final = 200
 LINE_MAX: Final = 4096
 """The maximum length of a log line, in characters. Longer lines are truncated with a note."""
-
-
-def checkpoint(
-    claim_key: str, state: bytes, label: WriteLabel = NOT_COUNTED, *, entries: int | None = None
-) -> Call[bool]:
-    """Replaces a task's checkpoint. The reply is False when the claim is lost.
-
-    Args:
-        claim_key: The claim, as `id|fence`.
-        state: JSON of at most 1 MiB, for later runs.
-        label: This write's sequence number in the run. Running the call raises WritesLost if an
-            earlier write is missing.
-        entries: How many entries of the journal come before the checkpoint. Defaults to all.
-    """
-    args = claim_key, str(label), state, "" if entries is None else entries
-    return Call("tasks/checkpoint", shard_of(claim_key), args, was_written)
 
 
 class Suspicion(NamedTuple):
@@ -45,12 +27,7 @@ class Suspicion(NamedTuple):
 
 def get_suspicion(task_id: str) -> Call[Suspicion]:
     """Reads the `Suspicion` of a claimed task."""
-
-    def read(reply: Any) -> Suspicion:
-        shared_crashes, started_ms, survived = reply
-        return Suspicion(shared_crashes, started_ms, survived == 1)
-
-    return Call("tasks/get_suspicion", shard_of(task_id), (task_id,), read)
+    return Call("tasks/get_suspicion", shard_of(task_id), (task_id,), read_into(Suspicion))
 
 
 def start_suspect(claim_key: str, *, is_alone: bool = True) -> Call[bool]:
@@ -76,7 +53,7 @@ def get_checkpoints(
     def read(reply: Any) -> list[dict[str, bytes]]:
         return [dict(zip(map(bytes.decode, flat[::2]), flat[1::2], strict=True)) for flat in reply]
 
-    return Call("tasks/get_checkpoints", shard, (cursor, *ids), read)
+    return Call("tasks/get_checkpoints", shard, (cursor, *ids), read, raw=True)
 
 
 def clip(line: str) -> str:

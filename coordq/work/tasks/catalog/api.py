@@ -14,7 +14,6 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.scan import scan_pairs
 from coordq.errors import InvalidArguments, Refused
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.catalog import calls
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
@@ -25,8 +24,9 @@ from coordq.work.tasks.catalog.model import (
     unknown_task,
 )
 from coordq.work.tasks.catalog.validation import ArgumentValidator
-from coordq.work.tasks.values.payload import dump_args
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import dump_args
+from coordq.work.values.secret_arguments import names_in_headers
 
 SCHEMAS_CACHED: Final = 2048
 

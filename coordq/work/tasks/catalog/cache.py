@@ -14,12 +14,12 @@ from weakref import WeakKeyDictionary
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
 from coordq.base.wording import closest, warn_once
-from coordq.engine import dry_run, keys
-from coordq.engine.async_concurrency import AsyncSingleFlight
+from coordq.engine import agent_keys, dry_run, keys
+from coordq.engine.async_concurrency import AsyncSingleFlight, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
-from coordq.errors import RedisUnreachable
+from coordq.errors import InvalidSetting, RedisUnreachable
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
     choose,
@@ -38,6 +38,9 @@ REFRESH_TIMEOUT_S: Final = 1.0
 This applies only with several shards. It lets enqueues to the other shards continue while the
 catalog's shard is down.
 """
+WORKER_START_S: Final = 10.0
+"""How long a client without a `redis_timeout` waits for a first worker in its pod."""
+_POLL_S: Final = 0.1
 NAMES_MAX: Final = 10_000
 _REORDERING: Final = frozenset({"delay", "at", "queue", "priority", "tenant"})
 """The options that can make workers claim tasks out of enqueue order."""
@@ -79,7 +82,7 @@ class AsyncCatalogCache:
         if entry is None or entry.fresh_until < monotonic():
             if dry_run.current():
                 return options  # A dry run enqueues nothing, and may have no Redis to query.
-            await self.warn_if_undeclared(name)
+            await self.check_default_url(name)
             if not is_by_name(name):
                 return options
             entry = await self._get(name, is_first_enqueue=entry is None)
@@ -91,12 +94,14 @@ class AsyncCatalogCache:
             await self._warn_if_ordered(name, entry)
         return resolve(entry.declarations, options, may_be_ordered=entry.may_be_ordered)
 
-    async def warn_if_undeclared(self, name: object) -> None:
+    async def check_default_url(self, name: object) -> None:
         """Warns that COORDQ_URL may have been forgotten.
 
         Without a URL, coordq uses a private embedded Redis. The warning is logged if no worker has
-        declared the task there.
+        declared the task there. In a pod, an unused server raises InvalidSetting (no-redis-url).
         """
+        if self._engine.needs_worker:
+            await self._wait_for_worker()
         if not self._engine.uses_default_url or not isinstance(name, str):
             return
         if not name.startswith(RESERVED) and not await self.declarations(name):
@@ -107,6 +112,30 @@ class AsyncCatalogCache:
                 "for a `coordq worker` of this project; `coordq catalog list` shows the known "
                 "names. If your workers use another Redis, set COORDQ_URL to it.",
             )
+
+    async def _wait_for_worker(self) -> None:
+        """Raises unless the embedded server is in use, or a worker starts there in time."""
+        deadline = Deadline(self._engine.redis_timeout_s or WORKER_START_S)
+        while not await self._is_in_use():
+            if deadline.left_s < 0:
+                raise InvalidSetting(
+                    "COORDQ_URL is not set, so the task would go to a private Redis in this pod, "
+                    "which no worker uses. Set COORDQ_URL to the Redis of your workers, or to "
+                    "embedded:// if they will run in this pod.",
+                    code="no-redis-url",
+                )
+            await sleep(_POLL_S)
+        self._engine.needs_worker = False
+
+    async def _is_in_use(self) -> bool:
+        """Returns whether a worker or an agent has been here, or a user has tried a task."""
+        root = keys.root(self._engine.namespace, 0)
+        signs_of_use = keys.workers(root), keys.catalog(root), agent_keys.agents(root)
+        if await self._engine.execute(0, "EXISTS", *signs_of_use):
+            return True
+        # `coordq enqueue` may add the first task before its worker starts, as in the README.
+        default_queue = keys.queue(root, "default")
+        return bool(await self._engine.execute(0, "HEXISTS", default_queue, "enqueued"))
 
     async def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:
         if self._engine.shards > 1:
@@ -175,8 +204,8 @@ class AsyncCatalogCache:
         with skip_replica_wait():
             # Look for similar task names in only the first page of the catalog. The warning about a
             # misspelled name is best effort, and must not slow down an enqueue.
-            _, page = await self._engine.execute(0, "HSCAN", key, 0, "COUNT", _COMPARED_MAX)
-        known = {field.decode(errors="replace") for field in page[::2]} - {name}
+            _, page = await self._engine.execute_text(0, "HSCAN", key, 0, "COUNT", _COMPARED_MAX)
+        known = set(page[::2]) - {name}
         if known and (meant := closest(name, known, cutoff=_MISSPELLING_CUTOFF)):
             warn_once(
                 _log,

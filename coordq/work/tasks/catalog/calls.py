@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.call import SMALL_PAGE, Call, chunks, read_into
 
 
 class CatalogEntry(NamedTuple):
@@ -30,12 +30,7 @@ class VersionState(NamedTuple):
 
 def register_worker(version: str, agent: str, worker: str) -> Call[VersionState]:
     """Records that a worker runs a version of an agent."""
-
-    def read(reply: Any) -> VersionState:
-        stored_tasks, stopped = reply
-        return VersionState(stored_tasks, [other.decode(errors="replace") for other in stopped])
-
-    return Call("catalog/register_worker", 0, (version, agent, worker), read)
+    return Call("catalog/register_worker", 0, (version, agent, worker), read_into(VersionState))
 
 
 def register_names(
@@ -48,7 +43,9 @@ def register_names(
     that were registered after `last_sequence`. If there are any, nothing was registered: check
     those manifests, and call again with the new sequence number.
     """
-    return Call("catalog/register_names", 0, (worker, digest, manifest, last_sequence), tuple)
+    return Call(
+        "catalog/register_names", 0, (worker, digest, manifest, last_sequence), tuple, raw=True
+    )
 
 
 def add_tasks(version: str, entries: Iterable[CatalogEntry]) -> Iterator[Call[int]]:

@@ -7,14 +7,13 @@ caller gave, so that the declared options can be filled in later. README.md desc
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, replace
+from itertools import starmap
+from typing import Any, Final
 
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.base.untrusted_data import none_if_damaged, read_as
 from coordq.engine.call import Call
-from coordq.errors import InvalidInput
 from coordq.work.tasks.options.key_templates import read_fields, with_templates
 from coordq.work.tasks.options.model import (
     DEFAULTS,
@@ -35,14 +34,15 @@ ROUTING_OPTIONS: Final = ("queue", "role", "capabilities", "assignee")
 """The options that decide which agents get a task."""
 
 
-class Declaration(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Declaration:
     """What an enqueue needs to know about one version of a task."""
 
     version: str
     agent: str
     role: str
     capabilities: tuple[str, ...]
-    options: Mapping[str, Any]
+    options: dict[str, Any]
     """The declared options, as keyword arguments for `TaskOptions`."""
     is_live: bool
     """Whether a worker runs this version."""
@@ -57,28 +57,21 @@ def get_declarations(name: str) -> Call[list[Declaration]]:
 
 
 def _read_declarations(reply: Any) -> list[Declaration]:
-    declarations = []
-    for version, text, started_ms, is_live in reply:
-        # Skip any version of the declaration that cannot be parsed. If all are skipped, the task is
-        # enqueued as if it were undeclared, and a worker applies the declared options later.
-        with suppress(*READ_ERRORS, InvalidInput):
-            stored = read_json(text)
-            options = options_from_json(stored["options"])
-            DEFAULTS.merge(**options)
-            if "key_fields" in stored:
-                options = with_templates(options, read_fields(stored["key_fields"]))
-            declaration = Declaration(
-                version=version.decode(),
-                agent=check_shape(stored["agent"], str),
-                role=check_shape(stored["role"], str),
-                capabilities=tuple(check_shape(stored["capabilities"], [str])),
-                options=options,
-                is_live=bool(is_live),
-                started_ms=int(started_ms),
-                module=check_shape(stored["module"], str),
-            )
-            declarations.append(declaration)
+    # Skip any version of the declaration that cannot be parsed. If all are skipped, the task is
+    # enqueued as if it were undeclared, and a worker applies the declared options later.
+    declarations = filter(None, starmap(_read_declaration, reply))
     return sorted(declarations, key=lambda one: (one.is_live, one.started_ms), reverse=True)
+
+
+@none_if_damaged
+def _read_declaration(version: str, text: str, started_ms: int, is_live: int) -> Declaration:
+    stored = read_json(text)
+    options = options_from_json(stored["options"])
+    DEFAULTS.merge(**options)
+    if "key_fields" in stored:
+        options = with_templates(options, read_fields(stored["key_fields"]))
+    live = {"version": version, "is_live": bool(is_live), "started_ms": int(started_ms)}
+    return read_as(Declaration, stored | live | {"options": options})
 
 
 def choose(declarations: Sequence[Declaration], options: Mapping[str, Any]) -> Declaration:

@@ -99,4 +99,4 @@ def sweep(shard: int) -> Call[str]:
     The reply is the stage of the scan: "ready" while it updates ready tasks, "waiting" while it
     updates tasks that are not ready yet, and "done" at the end.
     """
-    return Call("catalog/sweep", shard, (), bytes.decode)
+    return Call("catalog/sweep", shard, (), str)

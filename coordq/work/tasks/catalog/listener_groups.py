@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
-from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.base.untrusted_data import check_shape, none_if_damaged
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import CHANNEL
@@ -98,13 +97,12 @@ async def read_listener_groups(engine: AsyncEngine) -> list[AgentListeners]:
     return [entry for entry in map(_read_entry, texts) if entry]
 
 
-def _read_entry(text: bytes) -> AgentListeners | None:
-    with suppress(*READ_ERRORS):
-        stored = check_shape(read_json(text), {"agent": str, "queues": [str], "groups": [str]})
-        modules = check_shape(stored["modules"], {str: str})
-        former = {
-            group: FormerGroup(check_shape(module, str), check_shape(siblings, [str]))
-            for group, (module, siblings) in check_shape(stored["former"], dict).items()
-        }
-        return AgentListeners(stored["agent"], stored["queues"], stored["groups"], modules, former)
-    return None
+@none_if_damaged
+def _read_entry(text: bytes | str) -> AgentListeners:
+    shape = {"agent": str, "queues": [str], "groups": [str], "modules": {str: str}}
+    stored = check_shape(read_json(text), shape)
+    former = {
+        group: FormerGroup(check_shape(module, str), check_shape(siblings, [str]))
+        for group, (module, siblings) in stored["former"].items()
+    }
+    return AgentListeners(**{name: stored[name] for name in shape}, former=former)

@@ -12,8 +12,8 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import did_you_mean
 from coordq.errors import NotFound
 from coordq.work.tasks.catalog.declared_options import Declaration
+from coordq.work.tasks.end_notices import own_headers
 from coordq.work.tasks.options.model import options_to_json
-from coordq.work.tasks.values.secret_arguments import own_headers
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,57 +8,21 @@ rejects arguments that the worker would accept.
 
 from __future__ import annotations
 
-import inspect
-import math
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.values.ambiguous_values import HEADER, with_other_readings
-from coordq.work.tasks.values.argument_errors import (
-    explain_problems,
-    invalid_argument,
-    no_such_parameter,
-)
-from coordq.work.tasks.values.secret_arguments import copied_mask_error
+from coordq.work.values.ambiguous_values import HEADER, with_other_readings
+from coordq.work.values.argument_errors import explain_problems, invalid_argument, no_such_parameter
+from coordq.work.values.numeric_dates import reject_numeric_dates
+from coordq.work.values.portable_schema import Schema
+from coordq.work.values.secret_arguments import copied_mask_error
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
-
-Schema = dict[str, Any]
-
-_ANY: Final[Schema] = {"type": "any"}
-_COPIED_TYPES: Final = frozenset(
-    {
-        *("none", "bool", "int", "float", "decimal", "str", "uuid", "url", "multi-host-url"),
-        *("date", "time", "datetime", "timedelta", "bytes"),
-        *("list", "tuple", "dict", "nullable", "union", "definitions", "definition-ref"),
-    }
-)
-"""The schema types that contain only plain data, and so can be copied as they are."""
-_INNER_SCHEMAS: Final = (
-    "schema",
-    "items_schema",
-    "keys_schema",
-    "values_schema",
-    "choices",
-    "definitions",
-)
-"""The keys under which a schema can contain nested schemas."""
-_FIRST_STEP: Final = {
-    "function-after": "schema",
-    "default": "schema",
-    "custom-error": "schema",
-    "json-or-python": "json_schema",
-    "lax-or-strict": "lax_schema",
-}
-"""The pydantic schema types that wrap another schema, each with the key of its inner schema.
-
-The inner schema is the first to validate JSON input.
-"""
 
 
 class ArgumentValidator:
@@ -70,11 +34,12 @@ class ArgumentValidator:
         self._task = task
         self._secret_names = secret_names
         try:
-            self._validator = SchemaValidator(schema)
+            validate = partial(SchemaValidator(schema).validate_json, by_name=True)
+            self._validate = reject_numeric_dates(validate, schema)
         # Accept any arguments if the schema is damaged, or comes from a newer pydantic.
         except (SchemaError, *READ_ERRORS):
-            schema = _ANY
-            self._validator = SchemaValidator(schema)
+            schema = {"type": "any"}
+            self._validate = SchemaValidator(schema).validate_json
         arguments = schema["schema"] if schema["type"] == "definitions" else schema
         self._parameters = list(arguments.get("fields", ()))
         self._forbids_others = arguments.get("extra_behavior") == "forbid"
@@ -99,7 +64,7 @@ class ArgumentValidator:
         from pydantic_core import ValidationError
 
         try:
-            self._validator.validate_json(args, by_name=True)
+            self._validate(args)
         except ValidationError as error:
             problems = error.errors(include_url=False, include_context=False)
             return [problem for problem in problems if not _is_deferred(problem, deferred)]
@@ -110,110 +75,3 @@ def _is_deferred(problem: ErrorDetails, deferred: Collection[str]) -> bool:
     if problem["type"] != "missing" or len(problem["loc"]) != 1:
         return False
     return "*" in deferred or problem["loc"][0] in deferred
-
-
-def portable_schema(schema: Mapping[str, Any]) -> Schema:
-    """Returns a copy of a pydantic-core schema that can be stored as JSON.
-
-    Parts of the schema that need Python code are replaced by a schema that accepts any value.
-    """
-    copy = _copy(schema)
-    return {**copy, "ref": schema["ref"]} if "ref" in schema else copy
-
-
-def _copy(schema: Mapping[str, Any]) -> Schema:
-    # Validate sets as lists. The catalog's copy of a schema validates models as plain dicts, and a
-    # set cannot contain dicts.
-    if schema["type"] in ("set", "frozenset"):
-        schema = {"type": "list", "items_schema": schema.get("items_schema", _ANY)}
-    # Replace a tagged union with a plain union. The tag may be computed by a Python function, which
-    # cannot be stored in the catalog.
-    elif schema["type"] == "tagged-union":
-        schema = {"type": "union", "choices": list(schema["choices"].values())}
-    elif _wraps_url(schema):
-        schema = schema["schema"]
-    kind = schema["type"]
-    if kind in _COPIED_TYPES:
-        inner = {key: _copy_inner(schema[key]) for key in _INNER_SCHEMAS if key in schema}
-        return _plain_settings(schema) | inner
-    if kind in _FIRST_STEP and schema.get("on_error", "raise") == "raise":
-        return _copy(schema[_FIRST_STEP[kind]])
-    if kind in ("typed-dict", "model", "dataclass"):
-        return _copy_object(schema)
-    if kind in ("literal", "enum"):
-        return _copy_choices(schema)
-    return _ANY
-
-
-def _wraps_url(schema: Mapping[str, Any]) -> bool:
-    """Returns whether a schema is the wrapper that pydantic uses to build its URL classes."""
-    if schema["type"] != "function-wrap":
-        return False
-    return getattr(schema["function"]["function"], "__module__", "") == "pydantic.networks"
-
-
-def _copy_inner(inner: Any) -> Any:
-    if isinstance(inner, list):
-        return [_copy_inner(item) for item in inner]
-    # pydantic represents a labelled union member as a (schema, label) tuple.
-    if isinstance(inner, tuple):
-        return portable_schema(inner[0])
-    return portable_schema(inner)
-
-
-def _copy_object(schema: Mapping[str, Any]) -> Schema:
-    """Copies a TypedDict, model or dataclass as a typed dict."""
-    body = schema if schema["type"] == "typed-dict" else schema["schema"]
-    # A root model, a `before` validator or a custom `__init__` can accept any input.
-    if "fields" not in body or schema.get("custom_init"):
-        return _ANY
-    fields = body["fields"]
-    if isinstance(fields, list):
-        fields = {field["name"]: field for field in fields if field.get("init", True)}
-    copy = {
-        "type": "typed-dict",
-        "fields": {name: _copy_field(field) for name, field in fields.items()},
-        "config": _plain_settings(schema.get("config", {})),
-    }
-    if "extra_behavior" in body:
-        copy["extra_behavior"] = body["extra_behavior"]
-    if "extras_schema" in body:
-        copy["extras_schema"] = _copy(body["extras_schema"])
-    return copy
-
-
-def _copy_field(field: Mapping[str, Any]) -> Schema:
-    copy = {
-        "type": "typed-dict-field",
-        "schema": _copy(field["schema"]),
-        "required": field.get("required", True) and field["schema"]["type"] != "default",
-    }
-    if "validation_alias" in field:
-        copy["validation_alias"] = field["validation_alias"]
-    return copy
-
-
-def _copy_choices(schema: Mapping[str, Any]) -> Schema:
-    if schema["type"] == "literal":
-        values = schema["expected"]
-    elif inspect.getattr_static(schema["cls"], "_missing_") is not vars(Enum)["_missing_"]:
-        # An enum with `_missing_` accepts more than its members, such as Flag combinations.
-        return _ANY
-    else:
-        values = [member.value for member in schema["members"]]
-    if not all(map(_is_plain, values)):
-        return _ANY
-    choices = {"type": "literal", "expected": values}
-    if schema.get("sub_type") in ("int", "float"):  # Numeric enums also accept numeric strings.
-        return {"type": "chain", "steps": [{"type": schema["sub_type"]}, choices]}
-    return choices
-
-
-def _plain_settings(settings: Mapping[str, Any]) -> Schema:
-    return {key: value for key, value in settings.items() if _is_plain(value) and key != "ref"}
-
-
-def _is_plain(value: object) -> bool:
-    if type(value) is float:
-        return math.isfinite(value)
-    return value is None or type(value) in (str, int, bool)

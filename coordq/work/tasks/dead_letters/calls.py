@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.base.wording import pluralize
-from coordq.engine.call import Call, NamedArguments, named_call
+from coordq.engine.call import Call, NamedArguments, as_dict, named_call
 from coordq.engine.codes import ENQUEUED, OPTION
 from coordq.work.tasks.model import BY_LETTER, TaskState
 from coordq.work.tasks.options.model import DEFAULTS, make_template
@@ -86,9 +86,8 @@ class RequeueAnswer(NamedTuple):
         return RoomNeeded(shard_of(task_id), queue, 1, int(size))
 
 
-def read_answer(reply: bytes) -> RequeueAnswer:
+def read_answer(text: str) -> RequeueAnswer:
     """Reads one result of tasks/requeue_tasks or journal/rewind."""
-    text = reply.decode(errors="replace")
     if refusal := _REFUSALS.get(text[:1]):
         return RequeueAnswer(refusal, text[1:])
     status, _, flow_id = text.partition(" ")
@@ -132,7 +131,7 @@ def _letters(states: frozenset[TaskState]) -> str:
     return "".join(sorted(state.letter for state in states))
 
 
-def _read_answers(reply: list[bytes]) -> list[RequeueAnswer]:
+def _read_answers(reply: list[str]) -> list[RequeueAnswer]:
     return list(map(read_answer, reply))
 
 
@@ -150,13 +149,10 @@ def delete_tasks(ids: Sequence[str]) -> Call[tuple[int, dict[str, str]]]:
     The reply is the number deleted, and a mapping from each kept task's ID to a description of the
     flow or task that still needs it.
     """
-
-    def read(reply: Any) -> tuple[int, dict[str, str]]:
-        deleted, kept = reply
-        words = [word.decode(errors="replace") for word in kept]
-        return deleted, dict(zip(words[::2], words[1::2], strict=True))
-
-    return Call("tasks/delete_tasks", shard_of(ids[0]), tuple(ids), read)
+    shard = shard_of(ids[0])
+    return Call(
+        "tasks/delete_tasks", shard, tuple(ids), lambda reply: (reply[0], as_dict(reply[1]))
+    )
 
 
 def describe_kept(kept: Mapping[str, str]) -> str:

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE, Argument
-from coordq.engine.schema import read_time
 from coordq.work.tasks.events.model import Event, read_entry
 
 
@@ -17,7 +16,7 @@ async def read_events_async(
     engine: AsyncEngine, after: str, *, follow: bool
 ) -> AsyncIterator[Event]:
     """Yields the events of all shards after a position, and with `follow` waits for more."""
-    start = str(read_time(await engine.execute(0, "TIME"))) if after == "$" else after
+    start = str(await engine.now_ms()) if after == "$" else after
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
-from coordq.engine.call import Call
+from coordq.engine.call import Call, as_text
 from coordq.engine.codes import ENTRY_FIELD
 
 EVENTS = {
@@ -25,7 +25,7 @@ EVENTS = {
     "snoozed": "A task postponed itself. The detail is the delay in milliseconds.",
     "handed-over": "A task was left to the process that still has its run in memory.",
     "rerouted": "A task was offered to workers with another version of the code.",
-    "held": "A worker's code did not match a task's journal. The detail is its release.",
+    "held": "A worker could not continue the replay of a task. The detail is its release.",
     "passed-over": "A held task was resumed with `coordq resume`. The detail says by whom.",
     "released": "A worker released a task without finishing it.",
     "crashed": "The process that ran a task died.",
@@ -156,11 +156,10 @@ def read_entry(shard: int, entry: Any) -> Iterator[Event]:
 
 
 def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
-    raw_id, (field, value, *_) = entry
-    entry_id = raw_id.decode()
-    head, _, items = value.decode(errors="replace").rpartition("\n")
+    entry_id, (field, value, *_) = as_text(entry)
+    head, _, items = value.rpartition("\n")
     parts = head.split(" ", 3)
-    if field != ENTRY_FIELD.EVENTS.encode() or len(parts) != 4:  # noqa: PLR2004 - foreign
+    if field != ENTRY_FIELD.EVENTS or len(parts) != 4:  # noqa: PLR2004 - foreign
         return
     kind, queue, name, detail = parts
     subject = ""
@@ -186,4 +185,4 @@ def add_event(
     """
     line = " ".join(detail.splitlines())
     args = (subject, kind, line, "1" if is_crash else "")
-    return Call("tasks/add_event", shard, args, lambda reply: reply.decode())
+    return Call("tasks/add_event", shard, args, str)

@@ -16,7 +16,6 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Argument
 from coordq.engine.scan import scan_pairs
-from coordq.engine.schema import read_time
 from coordq.errors import TaskNotFound
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history import calls
@@ -85,7 +84,7 @@ class AsyncHistoryAPI(AsyncAPIBase):
             InvalidOption: The period is neither "hour" nor "day".
         """
         check_choice("period", period, RESOLUTIONS)
-        now_ms = read_time(await self._engine.execute(0, "TIME"))
+        now_ms = await self._engine.now_ms()
         last_day = await self._read_counters("day", now_ms)
         rows = last_day if period == "day" else await self._read_counters(period, now_ms)
         return summarize(rows, last_day, await self.deploys())
@@ -109,13 +108,12 @@ class AsyncHistoryAPI(AsyncAPIBase):
         A deploy is recorded when a worker starts with a different release than its agents last ran.
         """
         key = keys.deploys(keys.root(self._namespace, 0))
-        entries = await self._engine.execute(0, "LRANGE", key, 0, -1)
+        entries = await self._engine.execute_text(0, "LRANGE", key, 0, -1)
         return read_each("deploy", read_deploy, ([entry] for entry in reversed(entries)))
 
     async def info(self) -> HistoryInfo:
         """Returns how many tasks the history has, how far back it reaches, and its bounds."""
-        shards = [await self._engine.run(calls.get_info(shard)) for shard in range(self._shards)]
-        return calls.merge_infos(shards)
+        return calls.merge_infos(await self._engine.run_on_shards(calls.get_info))
 
     async def set(
         self,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from coordq.base.ids import Id, shard_of
-from coordq.base.untrusted_data import READ_ERRORS, log_unreadable, read_ms
+from coordq.base.untrusted_data import read_each, read_ms
 from coordq.engine.call import Argument, Call, paged
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history.model import (
@@ -37,20 +37,22 @@ def look_up_task(task_id: Id) -> Call[HistoryLookup]:
 
     def read(reply: Any) -> HistoryLookup:
         _cursor, line, earlier_runs = reply
-        try:
-            if line:
-                summary = read_summary(checked_id, line)
-                return HistoryLookup(summary, summary.errors)
-            if not earlier_runs:
-                return HistoryLookup()
-            started, duration, _rest = earlier_runs.split(b" ", 2)
-            errors = read_earlier_errors(earlier_runs)
-            return HistoryLookup(None, errors, read_ms(started), read_ms(duration))
-        except READ_ERRORS as error:
-            log_unreadable("the history of task", checked_id, error)
-            return HistoryLookup()
+        found = read_each("the history of task", _read_lookup, [(checked_id, line, earlier_runs)])
+        return found[0] if found else HistoryLookup()
 
     return paged("history/get", shard_of(checked_id), (checked_id,), read)
+
+
+def _read_lookup(task_id: str, line: str | None, earlier_runs: str | None) -> HistoryLookup:
+    if line:
+        summary = read_summary(task_id, line)
+        return HistoryLookup(summary, summary.errors)
+    if not earlier_runs:
+        return HistoryLookup()
+    started, duration, _rest = earlier_runs.split(" ", 2)
+    return HistoryLookup(
+        None, read_earlier_errors(earlier_runs), read_ms(started), read_ms(duration)
+    )
 
 
 class ShardHistory(NamedTuple):

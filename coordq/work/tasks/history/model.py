@@ -135,12 +135,12 @@ class Deploy(JSONFields):
     at_ms: int
 
 
-def read_summary(task_id: str, line: bytes) -> TaskSummary:
+def read_summary(task_id: str, line: str) -> TaskSummary:
     """Parses one task's line of the history. Raises one of READ_ERRORS if it is malformed.
 
     The caller must first strip the IDs from the line.
     """
-    head, errors = line.decode(errors="replace").split("\t")
+    head, errors = line.split("\t")
     letter, ended, started, duration, attempt, cost, worker, release, spec = head.split(" ", 8)
     return TaskSummary(
         id=task_id,
@@ -157,12 +157,12 @@ def read_summary(task_id: str, line: bytes) -> TaskSummary:
     )
 
 
-def read_earlier_errors(text: bytes) -> tuple[AttemptFailure, ...]:
+def read_earlier_errors(text: str) -> tuple[AttemptFailure, ...]:
     """Parses the errors of a task's earlier runs, as stored in the key `earlier-runs:<id>`.
 
     Raises one of READ_ERRORS.
     """
-    _totals, *lines = text.decode(errors="replace").split("\n")
+    _totals, *lines = text.split("\n")
     failures = []
     fields: dict[str, Any] = {}
     for line in lines:
@@ -172,7 +172,7 @@ def read_earlier_errors(text: bytes) -> tuple[AttemptFailure, ...]:
     return tuple(failures)
 
 
-def read_cost(text: str | bytes) -> float:
+def read_cost(text: str) -> float:
     """Parses a stored cost, in the units of `ctx.spend`. Raises ValueError."""
     cost = float(text)
     if not 0 <= cost < math.inf:
@@ -190,7 +190,7 @@ def _read_failure(fields: dict[str, Any]) -> AttemptFailure:
     )
 
 
-def read_deploy(entry: bytes) -> Deploy:
+def read_deploy(entry: str) -> Deploy:
     """Reads an entry of the list of deploys. Raises ValueError."""
-    at_ms, release = entry.decode(errors="replace").split(" ")
+    at_ms, release = entry.split(" ")
     return Deploy(release, read_ms(at_ms))

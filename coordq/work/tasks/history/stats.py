@@ -142,7 +142,7 @@ class CounterRow(NamedTuple):
     amount: float
 
 
-def read_counter(text: str, amount: bytes, start_ms: int) -> CounterRow:
+def read_counter(text: str, amount: str, start_ms: int) -> CounterRow:
     """Parses a counter's hash field and value. Raises ValueError if they are malformed."""
     name, release, outcome, *rest = text.split(" ")
     if outcome == "cost":

@@ -10,10 +10,10 @@ from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine.call import PAGE, Call, NamedArguments, named_call
 from coordq.errors import UnrecognizedData
-from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.listing.sources import START, Position, Scan, ScanRow, Source
 from coordq.work.tasks.model import Task, read_task, unrecognized_task
+from coordq.work.values.blob_reference import inline_part
 
 
 def list_tasks(
@@ -28,12 +28,12 @@ def list_tasks(
     index, shard = source
     by_error = bool(wanted.error or wanted.group)
 
-    def read_row(text: bytes) -> ScanRow:
-        head, after, stored = text.decode(errors="replace").split("\n", 2)
+    def read_row(text: str) -> ScanRow:
+        head, after, stored = text.split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
         common = (task_id, int(since_ms), Position(after), shard, name)
         if index.is_history:
-            return ScanRow(*common, summary=stored.encode())
+            return ScanRow(*common, summary=stored)
         error = _read_error(inline_part(stored.encode()), name) if errors or by_error else ("", "")
         return ScanRow(*common, error)
 
@@ -42,7 +42,7 @@ def list_tasks(
         rows = [read_row(text) for text in texts]
         if by_error:  # Filter by error here, because the Lua script cannot.
             rows = [row for row in rows if wanted.matches_error(*row.error)]
-        after = Position(next_position.decode(errors="replace")) if next_position else None
+        after = Position(next_position) if next_position else None
         return Scan(rows, scanned, after, last_ms)
 
     args: NamedArguments = {
@@ -95,21 +95,24 @@ def expired_task(row: ScanRow) -> Task | None:
 
 def get_records(shard: int, ids: Sequence[str], *, large: bool = True) -> Call[list[Task | None]]:
     """Reads up to 500 tasks, stopping when the reply is full. Missing tasks are None."""
-
-    def read(reply: Any) -> list[Task | None]:
-        return [_read_listed(*pair) for pair in zip(ids, reply, strict=False)]
-
-    return Call("tasks/get_records", shard, (int(large), *ids), read)
+    return _get_records(shard, int(large), ids)
 
 
 def get_specs(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
     """Like `get_records`, but omits arguments, results and errors."""
-    return Call("tasks/get_records", shard, ("spec", *ids), get_records(shard, ids).read)
+    return _get_records(shard, "spec", ids)
 
 
 def get_with_arguments(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
     """Like `get_records` without large results, but also reads arguments of more than 2 KiB."""
-    return Call("tasks/get_records", shard, ("args", *ids), get_records(shard, ids).read)
+    return _get_records(shard, "args", ids)
+
+
+def _get_records(shard: int, mode: int | str, ids: Sequence[str]) -> Call[list[Task | None]]:
+    def read(reply: Any) -> list[Task | None]:
+        return list(map(_read_listed, ids, reply, strict=False))
+
+    return Call("tasks/get_records", shard, (mode, *ids), read, raw=True)
 
 
 def _read_listed(task_id: str, record: bytes | None) -> Task | None:

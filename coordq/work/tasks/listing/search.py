@@ -14,7 +14,7 @@ from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
-from coordq.engine.schema import read_time
+from coordq.engine.codes import TASKS
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.model import Selection, TaskPage
@@ -30,7 +30,7 @@ from coordq.work.tasks.listing.sources import (
     read_cursor,
     write_cursor,
 )
-from coordq.work.tasks.model import HELD_RETRY_MAX_MS, Task, TaskState
+from coordq.work.tasks.model import Task, TaskState
 
 _UNFINISHED: Final = (
     TaskIndex.WAITING,
@@ -127,6 +127,13 @@ class AsyncTaskSearch:
         while self._may_continue(max_scanned):
             rows_by_id |= {row.id: row for row in await self.next_rows()}
         return list(rows_by_id.values())
+
+    async def ids(self, *, except_name: str = "") -> list[str]:
+        """Returns the IDs of all tasks that match, each once, in much less memory than `rows`."""
+        ids: dict[str, None] = {}
+        while not self.is_exhausted:
+            ids |= {row.id: None for row in await self.next_rows() if row.name != except_name}
+        return list(ids)
 
     async def next_rows(self, limit: int | None = None) -> list[ScanRow]:
         """Scans one page of each index on each shard, and returns up to `limit` rows.
@@ -226,12 +233,12 @@ class AsyncTaskSearch:
         for ids in by_shard(list(scheduled)):
             shard = shard_of(ids[0])
             key = keys.due(keys.root(engine.namespace, shard))
-            now_ms = read_time(await engine.execute(shard, "TIME"))
+            now_ms = await engine.now_ms(shard)
             scores = await engine.execute(shard, "ZMSCORE", key, *ids)
             for task_id, score in zip(ids, scores, strict=True):
                 task = scheduled[task_id]
                 left_ms = float(score or inf) - now_ms
-                waits_for_code = task.held and left_ms > HELD_RETRY_MAX_MS
+                waits_for_code = task.held and left_ms > TASKS.HELD_RETRY_MAX_MS
                 if isfinite(left_ms) and not waits_for_code:
                     scheduled[task_id] = replace(task, due_in_ms=round(left_ms))
         return scheduled

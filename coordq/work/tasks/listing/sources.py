@@ -64,7 +64,7 @@ class ScanRow(NamedTuple):
     name: str
     error: tuple[str, str] = ("", "")
     """The type and message of the task's error, if the search requested errors."""
-    summary: bytes = b""
+    summary: str = ""
     """The raw history line of a succeeded or cancelled task."""
 
 

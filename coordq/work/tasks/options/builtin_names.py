@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.base.names import invalid_name
+from coordq.engine.codes import PLAN_TASK
 
 RQ_JOB: Final = "rq.job"
 """The task that runs an RQ job. Workers do not publish it in the catalog."""
@@ -29,7 +30,7 @@ VERDICT: Final = "coordq.verdict"
 """The built-in task that asks judges for a verdict and collects their signatures."""
 VERDICT_HEADER: Final = "coordq-quorum"
 """The header of a verdict task. Its JSON value contains the judges' `task` name and the quorum."""
-PLAN: Final = "coordq.plan"
+PLAN: Final = PLAN_TASK.DRIVER
 """The built-in task that starts a plan's items as they become ready."""
 BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT, PLAN)
 """Tasks that every worker can run, whatever handlers it has loaded."""

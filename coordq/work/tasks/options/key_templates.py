@@ -261,7 +261,7 @@ def _text_of_argument(
         raise _invalid_argument(task, name, "it is missing, and the task's key is made from it")
     value = arguments[name]
     if headers and field.kind == "str" and not isinstance(value, str):
-        from coordq.work.tasks.values.ambiguous_values import text_reading
+        from coordq.work.values.ambiguous_values import text_reading
 
         value = text_reading(name, value, headers)
     text = key_text(value, field.kind)

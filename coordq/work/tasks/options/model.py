@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import settings, tracing
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.handler_state import (
+    UNKNOWN_TENANT,
     claims_of_caller,
     current_task_claim,
     has_served_tenant,
@@ -48,7 +49,8 @@ from coordq.work.tasks.options.table import (
     UNSET_BY_NONE,
     TaskOptions,
 )
-from coordq.work.tasks.options.values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
+from coordq.work.tasks.options.values import DURATION_MAX_S, to_seconds, to_unix_ms
+from coordq.work.values.headers import write_headers
 
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
@@ -161,7 +163,7 @@ def current_tenant() -> str:
                 "A tenant's task has started this thread, but a thread does not inherit the "
                 "tenant. Use a ThreadPoolExecutor or asyncio.to_thread"
             )
-        return ""
+        return _tenant_of_process()
     tenants = _tenants_of(claims)
     if len(tenants) > 1:
         raise _unknown_tenant(
@@ -169,6 +171,19 @@ def current_tenant() -> str:
             "ctx.tasks[0].memory"
         )
     return tenants.pop()
+
+
+def _tenant_of_process() -> str:
+    """Returns the tenant of the task that has started this process, or "" if there is none."""
+    tenant = settings.get("TENANT") or ""
+    if tenant != UNKNOWN_TENANT:
+        return tenant and check_name("tenant", tenant)
+    if served_namespaces:  # A worker sets this value for its subprocesses, and not for itself.
+        return ""
+    raise _unknown_tenant(
+        "A worker that serves tenants has started this process in a way that lets several tasks "
+        "use it. Start it with subprocess.run, pass it COORDQ_TENANT"
+    )
 
 
 def tenant_for_memory() -> str:
@@ -336,6 +351,11 @@ class TaskTemplate:
 
     An empty string leaves the existing task unchanged.
     """
+    late_call: str = ""
+    """For a stored call with `on_duplicate` that is sent late, an ID with the time of the call.
+
+    Redis drops the call if it has accepted a newer one for the unique key.
+    """
     may_be_ordered: bool = False
     """Whether the task's options are not in the catalog yet, and might name an ordered limit.
 
@@ -456,7 +476,7 @@ class TaskTemplate:
             str(self.delay),
             str(spec.expires_ms),
             str(spec.total_timeout_ms),
-            spec.unique + self.on_duplicate,
+            spec.unique + self.on_duplicate + self.late_call,
         )
 
 

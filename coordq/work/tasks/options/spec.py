@@ -23,7 +23,8 @@ from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import OPTION
 from coordq.work.tasks.options.table import PRIORITIES, STORED, STORED_DURATIONS
-from coordq.work.tasks.options.values import ASSIGNEE_PREFIX, write_headers
+from coordq.work.tasks.options.values import ASSIGNEE_PREFIX
+from coordq.work.values.headers import write_headers
 
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
@@ -35,10 +36,6 @@ LETTERS: Final = tuple(letter for name, letter in vars(OPTION).items() if name.i
 NORMAL: Final = PRIORITIES.index("normal")
 MAX_ATTEMPTS: Final = 9
 """The default attempt limit. With the default backoff, the last attempt starts after 127-255 s."""
-MAX_CRASHES: Final = 3
-"""The default limit on worker crashes per task. Must match lua/tasks/lib/release_claim.lua."""
-SUSPECT_CRASHES: Final = 2
-"""The number of crashes after which a task or message is suspected of causing them."""
 DEPENDS_ON_MAX: Final = 100
 """The maximum number of dependency IDs stored in a record. The full count is kept separately."""
 
@@ -112,7 +109,7 @@ class TaskSpec:
     estimate_ms: int = 0
     """How long a run is expected to take, or 0 if unknown."""
     max_crashes: int = 0
-    """The number of worker crashes that make the task a dead letter. 0 means MAX_CRASHES."""
+    """The number of worker crashes that make the task a dead letter. 0 means CRASHES.MAX."""
     parent: str = ""
     """The ID of the task that spawned this task, if any."""
     message_chain: str = ""

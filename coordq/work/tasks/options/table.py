@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id
@@ -25,17 +25,16 @@ from coordq.work.tasks.options.values import (
     check_backoff,
     check_bool,
     check_capabilities,
-    check_headers,
     check_id,
     check_text,
     to_seconds,
     to_unix_ms,
 )
+from coordq.work.values.headers import check_headers
 
 if TYPE_CHECKING:
     from coordq.work.tasks.options.backoff import Backoff
 
-T = TypeVar("T")
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 ON_FULL: Final = ("wait", "reject", "shed", "force")
@@ -93,7 +92,7 @@ class Option(NamedTuple):
     """If schedules cannot use the option, the reason to show at the end of the error message."""
 
 
-def option(*, default: T, **columns: Any) -> T:
+def option[T](*, default: T, **columns: Any) -> T:
     """Declares a `TaskOptions` field. `columns` are the remaining attributes of its `Option`."""
     return field(default=default, metadata=columns)
 
@@ -232,10 +231,12 @@ class TaskOptions:
         default=None,
         stored=StoredAs("result_ttl", OPTION.RESULT_TTL, fast_path=True),
         caller="lower",
-        flag=("--result-ttl", "How long the result is kept. Default: 10m."),
+        flag=("--result-ttl", "How long the result is kept. Default: up to 1d."),
     )
-    """How long the task is kept after it has succeeded or was cancelled. By default, this is ten
-    minutes, or a day if the task has steps or was spawned. The minimum is five seconds.
+    """How long the task is kept after it has succeeded or was cancelled. By default, a result is
+    kept for a day while Redis has room, and for at least ten minutes. A result of None and a
+    cancelled task get ten minutes. A task that has steps or was spawned always gets a day. The
+    minimum is five seconds.
     """
     role: str = option(
         default="",

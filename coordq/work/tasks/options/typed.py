@@ -56,8 +56,10 @@ class CommonOptionsDict(TypedDict, total=False):
     """How long a run is expected to take. Forecasts of flows and plans use it until a task with
     this name has succeeded. It is not a time limit."""
     result_ttl: Duration | None
-    """How long the task is kept after it has succeeded or was cancelled. By default, this is ten
-    minutes, or a day if the task has steps or was spawned. The minimum is five seconds."""
+    """How long the task is kept after it has succeeded or was cancelled. By default, a result is
+    kept for a day while Redis has room, and for at least ten minutes. A result of None and a
+    cancelled task get ten minutes. A task that has steps or was spawned always gets a day. The
+    minimum is five seconds."""
     role: str | None
     """Only agents with this role may run the task."""
     capabilities: Names | None

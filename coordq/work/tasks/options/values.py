@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
-from urllib.parse import quote
 
-from coordq.base.durations import DURATION_FORMS, as_seconds
+from coordq.base.durations import DURATION_FORMS, as_seconds, looks_like_date
 from coordq.base.ids import as_id, is_id, is_uuid
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
@@ -21,8 +18,6 @@ ATTEMPTS_MAX: Final = 10_000
 ASSIGNEE_PREFIX: Final = "only-for:"
 """The prefix that marks the assignee in a route, as in `name@role+capability+only-for:ann`."""
 CAPABILITIES_MAX: Final = 32
-HEADERS_MAX: Final = 4096
-"""The maximum total length of a task's header names and values, in characters."""
 
 
 def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
@@ -56,6 +51,9 @@ def to_unix_ms(at: object, option: str = "at") -> int:
         if not 0 <= at.timestamp() <= latest_s:
             raise invalid_time(option, f"{option}={at}: give a time in the years 1970 to 2241.")
         at = at.timestamp()
+    elif is_number(at, 0, latest_s) and looks_like_date(at):
+        advice = "as seconds since 1970, that is before 1974. Give a timestamp, or a datetime"
+        raise invalid_time(option, f"{option}={at!r}: {advice}.")
     if not is_number(at, 0, latest_s):
         advice = "give seconds since 1970, or in Python an aware datetime"
         raise invalid_time(option, f"{option}={at!r}: {advice}.")
@@ -94,7 +92,7 @@ def check_id(option: str, given: object) -> None:
             "make the UUID with coordq.new_uuid(), since an id contains its time and its shard. To"
             " enqueue a task once for a key of your own, use unique="
         )
-    raise InvalidOption(f"{option}={given!r}: {advice}.", option=option)
+    raise InvalidOption(f"{option}={given!r:.80}: {advice}.", option=option)
 
 
 def check_capabilities(option: str, names: object) -> None:
@@ -111,28 +109,3 @@ def check_capabilities(option: str, names: object) -> None:
                 f"The capability {name!r} is reserved: name the agent with assignee=.",
                 option=option,
             )
-
-
-def check_headers(option: str, headers: object) -> None:
-    """Raises InvalidOption unless the value maps strings to strings, within the size limit."""
-    if not isinstance(headers, Mapping) or not all(
-        isinstance(key, str) and isinstance(value, str) for key, value in headers.items()
-    ):
-        raise InvalidOption("headers: give a mapping of strings to strings.", option=option)
-    text = "".join([*headers, *headers.values()])
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise InvalidOption(
-            "headers hold half a surrogate pair, which is not Unicode.", option=option
-        ) from error
-    if len(text) > HEADERS_MAX or len(write_headers(dict(headers))) > 4 * HEADERS_MAX:
-        size_limit = f"{HEADERS_MAX} characters, or {4 * HEADERS_MAX} bytes as percent-encoded JSON"
-        raise InvalidOption(
-            f"headers hold over {size_limit}. Use arguments instead.", option=option
-        )
-
-
-def write_headers(headers: Mapping[str, str]) -> str:
-    """Encodes headers as percent-encoded JSON for the spec line's `h` field."""
-    return quote(json.dumps(headers, separators=(",", ":")))

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from coordq.base.ids import shard_of
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
-from coordq.base.untrusted_data import check_shape
-from coordq.engine.call import SMALL_PAGE, Call, NamedArguments, paged
-from coordq.engine.codes import END_NOTICE
-from coordq.errors import InvalidOption, RedisFull, UnrecognizedData
+from coordq.base.untrusted_data import check_shape, reading
+from coordq.engine.call import Call, NamedArguments, as_dict, paged
+from coordq.errors import InvalidOption
 
 if TYPE_CHECKING:
     from coordq.work.tasks.queues.worker_info import WorkerView
 
+QueueRow = tuple[str, list[str] | None, int, str]
+"""A queue's name on one shard, its fields, and the age and ID of its oldest ready task."""
 LIMIT_MAX: Final = 2**53
 RESUME_SHARE: Final = 0.8
 
@@ -110,26 +112,18 @@ _COUNTERS: Final = (
 )
 
 
-def read_queue(
-    name: str, flat_fields: list[bytes], oldest_ms: int, oldest_id: bytes = b""
-) -> Queue:
+def read_queue(name: str, flat_fields: list[str], oldest_ms: int, oldest_id: str = "") -> Queue:
     """Builds a Queue from the fields of its Redis hash.
 
     Args:
         oldest_ms: The age of the oldest ready task, or -1 if no task is ready.
     """
-    fields = dict(zip(flat_fields[::2], flat_fields[1::2], strict=True))
-    try:
-        settings = [int(word) for word in fields.get(b"settings", b"0 0 0 0 0").split(b" ")]
+    fields = as_dict(flat_fields)
+    with reading(f"A field in the HASH of queue {name!r}", "Remove it.", queue=name):
+        settings = [int(word) for word in fields.get("settings", "0 0 0 0 0").split(" ")]
         paused, strict, max_backlog, resume_at, max_bytes, *unfair = settings
-        counters = {key: max(0, int(fields.get(key.encode(), b"0"))) for key in _COUNTERS}
+        counters = {key: max(0, int(fields.get(key, 0))) for key in _COUNTERS}
         check_shape([*settings, *counters.values()], [int])
-    except ValueError as error:
-        raise UnrecognizedData(
-            f"The HASH of queue {name!r} holds a field that coordq did not write: {error}. "
-            "Remove it.",
-            queue=name,
-        ) from error
     return Queue(
         name=name,
         paused=paused == 1,
@@ -140,12 +134,12 @@ def read_queue(
         max_bytes=max_bytes,
         **counters,
         oldest_ready_ms=None if oldest_ms < 0 else oldest_ms,
-        oldest_ready_id=oldest_id.decode(errors="replace"),
+        oldest_ready_id=oldest_id,
     )
 
 
 def set_queue_options(
-    shard: int, name: str, *, shards: int = 1, **settings: int | bool | None
+    shard: int, name: str, /, *, shards: int = 1, **settings: int | bool | None
 ) -> Call[Queue]:
     """Changes a queue's settings on one shard. Settings that are None stay unchanged.
 
@@ -189,32 +183,28 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
     return chosen
 
 
-def purge_queue(shard: int, name: str, *, limit: int = SMALL_PAGE) -> Call[int]:
-    """Cancels ready and scheduled tasks in pages of `limit`. The reply is the number cancelled."""
+class PurgedPage(NamedTuple):
+    """The reply of `purge_queue`. lua/tasks/purge_queue.lua explains the flags."""
 
-    def read(reply: list[Any]) -> int:
-        _cursor, cancelled, *has_stopped = reply
-        if has_stopped:
-            raise RedisFull(
-                f"Only a part of queue {name!r} was purged: Redis is full, and cancelled tasks "
-                "take more memory until their on_end hooks have run. Let workers empty the queue "
-                f"{END_NOTICE.QUEUE}, and purge again."
-            )
-        return int(sum(cancelled))
-
-    return paged("tasks/purge_queue", shard, (check_name("queue", name), limit), read)
+    cancelled: int
+    is_short_of_memory: int = 0
+    must_stop: int = 0
 
 
-def get_queues(
-    shard: int, names: Sequence[str]
-) -> Call[list[tuple[str, list[bytes] | None, int, bytes]]]:
+def purge_queue(name: str, ids: Sequence[str], earlier: PurgedPage) -> Call[PurgedPage]:
+    """Cancels a small page of a queue's tasks, which are on one shard."""
+    args: tuple[str | int, ...] = (check_name("queue", name), earlier.is_short_of_memory, *ids)
+    return Call("tasks/purge_queue", shard_of(ids[0]), args, PurgedPage._make)
+
+
+def get_queues(shard: int, names: Sequence[str]) -> Call[list[QueueRow]]:
     """Reads up to 100 queues. The reply has one tuple for each, to be parsed by `read_queue`.
 
     If the queues are expensive to read, the reply covers only the first few. If a queue does not
     exist on this shard, the second item of its tuple is None.
     """
 
-    def read(reply: Any) -> list[tuple[str, list[bytes] | None, int, bytes]]:
+    def read(reply: Any) -> list[QueueRow]:
         return list(zip(names, reply[::3], reply[1::3], reply[2::3], strict=False))
 
     return Call("tasks/get_queues", shard, tuple(names), read)

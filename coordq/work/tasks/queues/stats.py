@@ -15,20 +15,19 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.engine.scan import scan_pairs, scan_set
-from coordq.engine.schema import read_time
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue
 from coordq.work.tasks.queues.worker_info import WorkerView, read_worker
 
 PAGE: Final = 100
-_Row = tuple[str, list[bytes], int, bytes]
+_Row = tuple[str, list[str], int, str]
 
 
 async def read_stats(engine: AsyncEngine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
     queues = await read_queues(engine)
     workers = await read_workers(engine)
-    counts = [await engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
+    counts = await engine.run_on_shards(calls.count_tasks)
     running, due, dead_letters, ended, held = map(sum, zip(*counts, strict=True))
     return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers), held)
 
@@ -75,7 +74,7 @@ async def read_workers(engine: AsyncEngine) -> list[WorkerView]:
     """Reads the live workers, sorted by name. Shard 0 has the entries of all workers."""
     root = keys.root(engine.namespace, 0)
     beats = await scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
-    now_ms = read_time(await engine.execute(0, "TIME")) if beats else 0
+    now_ms = await engine.now_ms() if beats else 0
     workers: list[WorkerView] = []
     # Pages are small because each worker's info lists all of its queues and tasks.
     for names in chunks(sorted(beats), 20):

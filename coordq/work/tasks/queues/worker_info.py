@@ -141,7 +141,7 @@ class WorkerView:
         return {"name": self.name, "heartbeat_age_ms": self.heartbeat_age_ms, **self.info}
 
 
-def read_worker_info(text: bytes) -> WorkerInfo:
+def read_worker_info(text: bytes | str) -> WorkerInfo:
     """Parses a worker's info, using defaults for missing or invalid fields."""
     return WorkerInfo(**read_fields(WorkerInfo, parse_object(text)))
 

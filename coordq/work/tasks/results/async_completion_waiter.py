@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 from uuid import uuid4
 
 from coordq.base import handler_state, inline
@@ -21,14 +21,13 @@ from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.work.tasks.results.completion import CompletionKind, UnreadNotifications
 from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
 
-T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
 """How often to poll Redis even while notifications keep arriving, as a failover may lose some."""
-_Wait = Callable[[float | None], Awaitable[T]]
-_Waiting = dict[str, list["asyncio.Future[T]"]]
+type _Wait[T] = Callable[[float | None], Awaitable[T]]
+type _Waiting[T] = dict[str, list[asyncio.Future[T]]]
 
 
-class AsyncCompletionWaiter(Generic[T]):
+class AsyncCompletionWaiter[T]:
     """Reads this client's reply list while any caller is waiting, on one connection per shard.
 
     When a task ends, Redis pushes its record onto the reply list of every client waiting for it.
@@ -140,7 +139,7 @@ class AsyncCompletionWaiter(Generic[T]):
         for ids in chunks(list(waiting), self._kind.at_once):
             try:
                 await self._look_up(waiting, ids)
-            except (NotFound, UnrecognizedData):
+            except NotFound, UnrecognizedData:
                 for subject in ids:
                     await self._look_up_one(waiting, subject)
 
@@ -168,13 +167,13 @@ class AsyncCompletionWaiter(Generic[T]):
                 _fail(waiting, [subject], _closed(self._kind.noun, subject))
 
 
-def _resolve(waiting: _Waiting[T], subject: str, ended: T) -> None:
+def _resolve[T](waiting: _Waiting[T], subject: str, ended: T) -> None:
     for future in waiting.pop(subject, []):
         if not future.done():
             future.set_result(ended)
 
 
-def _fail(waiting: _Waiting[T], ids: Sequence[str], error: Exception) -> None:
+def _fail[T](waiting: _Waiting[T], ids: Sequence[str], error: Exception) -> None:
     for subject in ids:
         for future in waiting.pop(subject, []):
             if not future.done():

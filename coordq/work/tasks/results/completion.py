@@ -5,20 +5,19 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.errors import WaitTimeout, ending_error
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
 
-T = TypeVar("T")
 READ_DIRECTLY_MAX: Final = 10_000
 """How many IDs `UnreadNotifications` remembers."""
 
 
 @dataclass(frozen=True, slots=True)
-class CompletionKind(Generic[T]):
+class CompletionKind[T]:
     """Describes how to wait for one kind of object: either tasks or flows."""
 
     noun: str
@@ -78,8 +77,8 @@ class UnreadNotifications:
 def held_timeout(task_id: str) -> WaitTimeout:
     """Makes the error for a wait that has timed out on a held task."""
     return WaitTimeout(
-        f"Task {task_id} did not end in time. It is held, because the code of its workers does not "
-        f"match its journal. `coordq why {task_id}` shows the mismatch and how to continue.",
+        f"Task {task_id} did not end in time. It is held, because its workers cannot replay it. "
+        f"`coordq why {task_id}` shows the cause and how to continue.",
         id=task_id,
     )
 

@@ -91,7 +91,7 @@ class CycleDetector:
         call = find_question_cycle(wait, holds, self._since_ms)
         try:
             self._since_ms, cycle = await self._engine.run(call)
-        except (Refused, RedisUnreachable):
+        except Refused, RedisUnreachable:
             return  # Cycle detection is best effort, and the answer may still arrive.
         if cycle:
             text = (

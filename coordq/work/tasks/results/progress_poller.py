@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from coordq.base import inline
@@ -24,14 +24,13 @@ from coordq.engine.async_concurrency import Lock, lock_scope, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, NotFound
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
+from coordq.work.values.blob_reference import BlobReference
 
-T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
 """The shortest pause between polls. Workers do not send progress more often than this."""
 PAUSE_MAX_S: Final = 5.0
@@ -40,7 +39,7 @@ PAUSE_FACTOR: Final = 4
 TASKS_PER_CALL: Final = 100
 
 
-class AsyncPoll(Generic[T]):
+class AsyncPoll[T]:
     """One poll: the IDs to read together, and their snapshots once the poll has run."""
 
     def __init__(self) -> None:
@@ -49,7 +48,7 @@ class AsyncPoll(Generic[T]):
         self.snapshots: dict[str, T | CoordqError] | None = None
 
 
-class AsyncPollSequence(Generic[T]):
+class AsyncPollSequence[T]:
     """A series of polls that never overlap, and so use only one connection at a time."""
 
     def __init__(self) -> None:
@@ -58,7 +57,7 @@ class AsyncPollSequence(Generic[T]):
         self.next_at = 0.0
 
 
-class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
+class AsyncProgressPoller[T](AsyncAPIBase):
     """Base class for following a client's tasks or flows with shared polls."""
 
     def __init__(self, engine: AsyncEngine, completion: CompletionKind[Any]) -> None:

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from coordq.base import inline
@@ -24,8 +24,7 @@ from coordq.errors import NotFound
 from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import CompletionKind, UnreadNotifications
 
-T = TypeVar("T")
-_Inbox: TypeAlias = "queue.SimpleQueue[Any]"
+type _Inbox = queue.SimpleQueue[Any]
 """The queue on which one caller receives its ended task or flow.
 
 Putting None on the queue wakes the caller without a result.
@@ -50,7 +49,7 @@ class _ReplyList:
         """
 
 
-class CompletionWaiter(Generic[T]):
+class CompletionWaiter[T]:
     """Reads this client's reply list, onto which Redis pushes the records of ended tasks.
 
     All threads or greenlets that wait on the same shard share one connection. One of them reads the

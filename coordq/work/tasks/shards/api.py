@@ -21,6 +21,7 @@ from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.engine.codes import TASKS
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue_many
 from coordq.work.tasks.shards.calls import (
     Backlog,
@@ -42,8 +43,6 @@ The producer blocks on one shard, and is not notified when room frees up on anot
 """
 RETRY_S: Final = 0.01
 HOPS_MAX: Final = 4
-PAGE: Final = 50
-"""The number of outbox entries per page. Must match shards/read_outbox."""
 _log = logging.getLogger("coordq.worker")
 
 
@@ -234,6 +233,6 @@ async def flush_outbox(
         for problem in problems:
             _log.error("skipped an outbox entry of shard %d for %d: %s", source, target, problem)
         amount += len(entries)
-        is_last = len(entries) < PAGE and not until_empty
+        is_last = len(entries) < TASKS.OUTBOX_PAGE and not until_empty
         entries = await engine.run(read_outbox(source, target, applied=applied))
     return amount

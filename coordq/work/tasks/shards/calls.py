@@ -6,7 +6,7 @@ See lua/shards/backlog_share.lua, lua/shards/lib/outbox.lua and lua/limits/lib/s
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
@@ -78,7 +78,7 @@ def backlog_share(
 def full_error(backlog: Backlog, queue: str) -> QueueFull:
     """Builds the QueueFull error for a queue with this backlog."""
     facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
-    return queue_full_error((b"full", queue.encode(), *facts))
+    return queue_full_error(("full", queue, *facts))
 
 
 def check_can_fit(backlog: Backlog, request: TaskRequest) -> None:
@@ -109,7 +109,7 @@ def read_outbox(source: int, target: int, *, applied: int = 0) -> Call[list[byte
 
     The entries up to the sequence number `applied` have been delivered, and are deleted first.
     """
-    return Call("shards/read_outbox", source, (target, applied), list)
+    return Call("shards/read_outbox", source, (target, applied), list, raw=True)
 
 
 def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tuple[int, list[str]]]:
@@ -117,12 +117,8 @@ def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tup
 
     The reply is the sequence number of the last applied entry, and a list of errors.
     """
-
-    def read(reply: Any) -> tuple[int, list[str]]:
-        last_applied, problems = reply
-        return int(last_applied), [problem.decode(errors="replace") for problem in problems]
-
-    return Call("shards/apply_outbox", target, (source, *entries), read)
+    args: tuple[Argument, ...] = (source, *entries)
+    return Call("shards/apply_outbox", target, args, lambda reply: (int(reply[0]), reply[1]))
 
 
 def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
@@ -130,7 +126,7 @@ def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
 
     `requests` comes from `ClaimResult.permit_requests`. The reply has one decision per request.
     """
-    return Call("shards/grant_permits", LIMITS_SHARD, tuple(requests), list)
+    return Call("shards/grant_permits", LIMITS_SHARD, tuple(requests), list, raw=True)
 
 
 def refuse_all(requests: Sequence[bytes]) -> list[bytes]:
@@ -144,4 +140,4 @@ def claim_permitted(
 ) -> Call[ClaimResult]:
     """Claims the tasks that got a permit, and lets the others wait for their limit."""
     args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *decisions)
-    return Call("shards/claim_permitted", shard, args, lambda reply: read_claim_result(*reply))
+    return Call("shards/claim_permitted", shard, args, read_claim_result, raw=True)

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import builtins
+from itertools import chain
 
 from coordq.base.names import check_name
 from coordq.engine.api_base import AsyncAPIBase
@@ -25,10 +26,8 @@ class AsyncTenantsAPI(AsyncAPIBase):
         return await self._read_tenants()
 
     async def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
-        parts: list[TenantView] = []
-        for shard in range(self._shards):
-            parts += await self._engine.run(calls.list_tenants(shard, name=name, scheduled=True))
-        return calls.merge_tenants(parts)
+        parts = await self._engine.run_on_shards(calls.list_tenants, name=name, scheduled=True)
+        return calls.merge_tenants(chain(*parts))
 
     async def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
@@ -46,8 +45,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
             InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`).
         """
         weight = calls.check_weight(weight)
-        for shard in range(self._shards):
-            await self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
+        await self._engine.run_on_shards(calls.set_tenant_weight, name, weight, queue=queue)
         return await self.get(name)
 
     async def delete(self, name: str, *, queue: str = "") -> None:
@@ -59,13 +57,11 @@ class AsyncTenantsAPI(AsyncAPIBase):
         Raises:
             NotFound: There is no such tenant (`tenant-not-found`).
         """
-        known = False
-        for shard in range(self._shards):
-            known |= await self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
-        if not known and queue:
+        deleted = await self._engine.run_on_shards(calls.set_tenant_weight, name, None, queue=queue)
+        if not any(deleted) and queue:
             problem = f"Tenant {name!r} has no weight of its own at queue {queue!r}"
             raise _not_found(problem, tenant=name, queue=queue)
-        if not known:
+        if not any(deleted):
             raise _unknown(name)
 
 

@@ -11,10 +11,9 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import count_or_zero
 from coordq.engine.call import Call, chunks, paged
+from coordq.engine.codes import TENANT_WEIGHT
 from coordq.errors import InvalidInput
 
-WEIGHT_MIN: Final = 0.001
-WEIGHT_MAX: Final = 1000
 DUE_MAX: Final = 100_000
 
 
@@ -40,9 +39,10 @@ class TenantView(JSONFields):
 
 def check_weight(weight: object) -> float:
     """Returns `weight` if it is allowed. Raises InvalidInput (invalid-limit) if not."""
-    if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
+    if not is_number(weight, TENANT_WEIGHT.MIN, TENANT_WEIGHT.MAX):
         raise InvalidInput(
-            f"weight={weight!r}: give a number from {WEIGHT_MIN} to {WEIGHT_MAX}; 1 is usual.",
+            f"weight={weight!r}: give a number from {TENANT_WEIGHT.MIN} to {TENANT_WEIGHT.MAX}; "
+            "1 is usual.",
             code="invalid-limit",
             field="weight",
         )
@@ -51,9 +51,8 @@ def check_weight(weight: object) -> float:
 
 def _read(reply: Any) -> list[TenantView]:
     tenants = []
-    for raw_name, weight, served, backlog, queue_weights, scheduled in chunks(reply[1], 6):
-        name = raw_name.decode(errors="replace")
-        queues = {queue.decode(): float(share) for queue, share in chunks(queue_weights, 2)}
+    for name, weight, served, backlog, queue_weights, scheduled in chunks(reply[1], 6):
+        queues = {queue: float(share) for queue, share in chunks(queue_weights, 2)}
         started = count_or_zero(served)
         tenant = TenantView(name, float(weight), started, int(backlog), queues, int(scheduled))
         tenants.append(tenant)
@@ -83,9 +82,7 @@ def remove_unused_tenants(
     shard: int, action: str, names: Iterable[str], *, unused_ms: int = 0, epoch: int
 ) -> Call[set[str]]:
     """Checks which of up to 100 tenants are unused. `action` is "find" or "remove"."""
-    script = "tasks/remove_unused_tenants"
-    args: tuple[int | str, ...] = (epoch, action, unused_ms, *names)
-    return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply)))
+    return Call("tasks/remove_unused_tenants", shard, (epoch, action, unused_ms, *names), set)
 
 
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:

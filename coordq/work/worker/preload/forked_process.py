@@ -54,24 +54,19 @@ class ForkedProcess:
             on_error.enter_context(ours)
             self._in_transit = on_error.enter_context(ExitStack())
             sent = [theirs.fileno(), *descriptors]
-            self._keep_in_transit(template, sent)
+            # Keep the sent file descriptors open until the receiving process replies or dies. macOS
+            # may discard a descriptor that the sender closes before the receiver has read it.
+            for fd in sent:
+                self._in_transit.callback(os.close, os.dup(fd))
+            loop = asyncio.get_running_loop()
+            watched = os.dup(template.fileno())
+            self._in_transit.callback(os.close, watched)
+            loop.add_reader(watched, self._in_transit.close)
+            self._in_transit.callback(loop.remove_reader, watched)
             socket.send_fds(template, [kind], sent)
             on_error.pop_all()
         self._status: IPCConnection[Never, ForkStatus] = IPCConnection(ours)
         self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._listen())
-
-    def _keep_in_transit(self, template: socket.socket, descriptors: Sequence[int]) -> None:
-        """Keeps the sent file descriptors open until the receiving process replies or dies.
-
-        macOS may discard a descriptor that the sender closes before the receiver has read it.
-        """
-        for fd in descriptors:
-            self._in_transit.callback(os.close, os.dup(fd))
-        loop = asyncio.get_running_loop()
-        watched = os.dup(template.fileno())
-        self._in_transit.callback(os.close, watched)
-        loop.add_reader(watched, self._in_transit.close)
-        self._in_transit.callback(loop.remove_reader, watched)
 
     async def _listen(self) -> int:
         try:

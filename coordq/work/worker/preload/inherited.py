@@ -110,7 +110,11 @@ class InheritedState:
     def renew_in_fork(self) -> None:
         """Resets the connections, files, pools and event loops that a new fork has inherited."""
         for fd in _connections():
-            _disconnect(fd)
+            # Replace a connection with a closed socket. To the client library it looks as if the
+            # server had disconnected, which libraries already handle.
+            ours, theirs = socket.socketpair()
+            with ours, theirs:
+                os.dup2(ours.fileno(), fd, inheritable=False)
         for file in self._files:
             _reopen_for_reading(file)
         self._forget_threads()
@@ -270,17 +274,6 @@ def _peer_of(fd: int) -> str:
         os.set_blocking(fd, is_blocking)
         peer = sock.getpeername() if sock.type == socket.SOCK_STREAM else ""
     return f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else os.fsdecode(peer)
-
-
-def _disconnect(fd: int) -> None:
-    """Replaces a connection with a closed socket.
-
-    To the client library it looks as if the server had disconnected, which libraries already
-    handle.
-    """
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        os.dup2(ours.fileno(), fd, inheritable=False)
 
 
 def _reopen_for_reading(file: io.FileIO) -> None:

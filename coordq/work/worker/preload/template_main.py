@@ -30,7 +30,7 @@ from coordq.work.worker import ipc
 from coordq.work.worker.child import main as child_main
 from coordq.work.worker.child.containment import forks, isolated_main
 from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
-from coordq.work.worker.child.startup.application import LoadedApplication
+from coordq.work.worker.child.startup.application import LoadedApplication, load_agents
 from coordq.work.worker.child.startup.builtin_tasks import builtin
 from coordq.work.worker.child_start import ORPHAN_EXIT_S, ChildStart, set_up_process
 from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer
@@ -85,7 +85,7 @@ def main(argv: list[str]) -> NoReturn:
     own_threads = set(threading.enumerate())
     began = clock.monotonic()
     try:
-        application = LoadedApplication(child_main.load_agents(settings), settings)
+        application = LoadedApplication(load_agents(settings), settings)
         _warm_up(application)
         gc.collect()
         took = format_duration((clock.monotonic() - began) * 1000)

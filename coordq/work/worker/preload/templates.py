@@ -24,9 +24,7 @@ from coordq.work.worker.child_process import (
     wait_for_exit,
 )
 from coordq.work.worker.ipc import ChildEvent, IPCConnection, ParentCommand
-from coordq.work.worker.preload.forked_process import CHILD, ForkedProcess
 from coordq.work.worker.settings import WorkerSettings
-from coordq.work.worker.shared_claim_table import CounterField
 
 MODULE: Final = "coordq.work.worker.preload.template_main"
 EXIT_S: Final = 3.0
@@ -42,14 +40,14 @@ class TemplateProcess:
     have closed that socket.
     """
 
-    def __init__(self, settings: WorkerSettings, *, worker: str, suspect_file: int) -> None:
+    def __init__(self, settings: WorkerSettings, *, worker: str) -> None:
         self.requests, their_requests = socket.socketpair()
         self.requests.setblocking(False)  # noqa: FBT003 - the name says what it is
         ours, theirs = socket.socketpair()
         with theirs, their_requests:
             inherited = (theirs.fileno(), their_requests.fileno())
             command = [sys.executable, "-P", "-m", MODULE, worker, *map(str, inherited)]
-            self._process = start_process(command, (*inherited, suspect_file), settings)
+            self._process = start_process(command, inherited, settings)
         self.pid = self._process.pid
         self._ipc: IPCConnection[ParentCommand, ChildEvent] = IPCConnection(ours)
         self._ipc.send(start_command(settings, worker))
@@ -79,6 +77,8 @@ class ForkedChild(ChildProcess):
     """
 
     def __init__(self, template: TemplateProcess, **identity: Any) -> None:
+        from coordq.work.worker.preload.forked_process import CHILD, ForkedProcess
+
         super().__init__(**identity)
         self.template = template
         ours, theirs = socket.socketpair()
@@ -147,8 +147,7 @@ class TemplateProcesses:
             with suppress(OSError):  # The template may have just died.
                 return ForkedChild(self._current, **identity)
         self.retire()
-        suspect_file = identity["claim_table"].get(CounterField.SUSPECT_FILE)
-        template = TemplateProcess(settings, worker=identity["worker"], suspect_file=suspect_file)
+        template = TemplateProcess(settings, worker=identity["worker"])
         self._current = template
         self._running.add(template)
         self._background.start(self._watch(template))

@@ -17,8 +17,8 @@ from coordq.fleet.bus.calls.publish import Reply
 from coordq.fleet.bus.request_reply import ReplyCollector
 from coordq.fleet.bus.sessions._sync.api import Session
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
-from coordq.work.handlers.replay.checkpoints import Checkpoints
-from coordq.work.tasks.journal.saved_state import SavedState
+from coordq.work.journal.saved_state import SavedState
+from coordq.work.replay.checkpoints import Checkpoints
 from tests.lua_keys import lua_key
 from tests.raising import raises_code
 

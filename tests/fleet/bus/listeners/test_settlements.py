@@ -9,14 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from coordq import Agent, AsyncClient, connect_async
-from coordq.base.background_tasks import BackgroundTasks
 from coordq.fleet.bus.calls.publish import reply_address
 from coordq.fleet.bus.listeners.message_claim import MessageClaim
 from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.child.claiming.suspect_turns import SuspectTurns
 from coordq.work.worker.shared_claim_table import SharedClaimTable
 from tests.waiting import wait_until_async
+from tests.work.worker.child_pools import lone_suspects
 
 agent = Agent("ada")
 
@@ -57,7 +56,7 @@ async def consuming(
             name="w/0",
             slots=2,
             claim_table=table,
-            suspect_turns=SuspectTurns(0, slots=1, tasks=BackgroundTasks()),
+            suspects=lone_suspects(),
         )
         await consumer.subscribe()
         await consumer.start()

@@ -41,8 +41,8 @@ def route(client: Client, redis_url: str) -> Route:
     command = [sys.executable, "-m", "coordq", "agent", "route", "my money back"]
     place = {"COORDQ_URL": redis_url, "COORDQ_NAMESPACE": client.namespace}
     return lambda **environment: subprocess.run(
-        [*command, "--embedder", "semantic"],
-        env={**os.environ, **place, **environment},
+        command,
+        env={**os.environ, **place, "COORDQ_ROUTING_EMBEDDER": "", **environment},
         capture_output=True,
         text=True,
         check=False,

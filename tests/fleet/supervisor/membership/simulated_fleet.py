@@ -188,7 +188,7 @@ class SimulatedFleet:
         memory = self.detector.state.dump()
         self.detector = FailureDetector(**how)  # type: ignore[arg-type]
         self.detector.load_members(self.members, self.members)
-        self.detector.state = read_detector_state(memory.encode())
+        self.detector.state = read_detector_state(memory)
 
     # -- events ------------------------------------------------------------------------------------
 

@@ -98,7 +98,7 @@ def test_the_next_leader_reports_only_what_happened_during_a_partition() -> None
     partition.mark_crashed("b")
     state = DetectorState({"east": partition}, read_only=True, replicas=(2,), server="first")
 
-    assert read_detector_state(state.dump().encode()) == state
+    assert read_detector_state(state.dump()) == state
     report = partition.report(START_MS, counters=CounterSnapshot(14, 23, 0), refused=0)
     assert "(a), b did not; meanwhile 4 tasks enqueued, 3 succeeded and 0 reclaimed" in report
     assert "lost 5 claims" in report

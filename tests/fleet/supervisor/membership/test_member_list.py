@@ -150,17 +150,17 @@ def test_the_next_leader_finds_members_and_state(shard: ShardClient) -> None:
     member = beat(shard, "w1")
     shard.run(update_members(1, [MemberChange("add", member)], detector_state='{"stopped":true}'))
 
-    stored = read_members(shard.execute("HGETALL", shard.key("members")))
+    stored = read_members(shard.engine.execute_text(0, "HGETALL", shard.key("members")))
 
     assert stored.members == {"w1": member}
-    assert stored.detector_state == b'{"stopped":true}'
+    assert stored.detector_state == '{"stopped":true}'
 
 
 def test_unreadable_fields_are_ignored(shard: ShardClient) -> None:
     """They are counted, so that the list is not loaded again and again."""
     shard.execute("HSET", shard.key("members"), "junk", "not json", "half", '{"zone":"a"}')
 
-    stored = read_members(shard.execute("HGETALL", shard.key("members")))
+    stored = read_members(shard.engine.execute_text(0, "HGETALL", shard.key("members")))
 
     assert stored.members == {}
     assert shard.run(read_heartbeats(1)).member_count == len(stored.names) == 2

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Generator
-from typing import TypeVar
 
 from benchmarks.provider import Json, ToolCall, Turn
 from tests.interfaces.mcp.coding_programs.programs import Program
 
-T = TypeVar("T")
-Calls = Generator[ToolCall, str, T]
+type Calls[T] = Generator[ToolCall, str, T]
 
 
 class Conversation:

@@ -22,7 +22,7 @@ from tests.waiting import wait_until
 from tests.work.handlers.endings import sandboxes, test_clean_up_steps
 from tests.work.handlers.endings.sandboxes import notes
 from tests.work.handlers.endings.test_clean_up_steps import CLEANED, reach, start
-from tests.work.handlers.waits.test_parallel_waits import behind_event, in_group, in_order
+from tests.work.replay.waits.test_parallel_waits import behind_event, in_group, in_order
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration

@@ -19,7 +19,7 @@ from coordq import Client
 from coordq.engine import keys
 from coordq.engine.codes import DUE
 from coordq.testing import InlineRunner, InProcessWorker
-from coordq.work.handlers.replay.errors import cancellation, clean_up
+from coordq.work.replay.errors import cancellation, clean_up
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.worker.child.containment import run_threads

@@ -194,6 +194,7 @@ def test_only_the_blobs_of_the_present_round_are_kept(
         handle = run.enqueue(client, "", 0)
         wait_until(lambda: handle.describe().state == "suspended")
         root = keys.root(client.namespace, 0)
+        client.queues.set_blob_retention(0)
         client.engine.execute(0, "DEL", root + "blob-holds")
         client.engine.execute(0, "ZUNIONSTORE", root + "blobs", 1, root + "blobs", "WEIGHTS", 0)
         sweep(client.engine, 0)

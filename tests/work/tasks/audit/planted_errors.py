@@ -9,7 +9,7 @@ from coordq.base.ids import new_id
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.audit.calls import AuditReport
 from tests.work.flows.flow_client import FlowClient, after, node
-from tests.work.handlers.waits.wait_helpers import suspended_task, wait
+from tests.work.replay.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 
 UNKNOWN_ID = "0000000000000000000000"

@@ -49,10 +49,12 @@ def missing_limit_with_waiting_tasks(shard: ShardClient, _: dict[str, str]) -> t
 
 
 @planted_error
-def deleted_limit_with_waiting_tasks(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+def lifted_limit_with_waiting_tasks(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """Nothing would release them."""
     held_up(shard)
-    shard.execute("HDEL", shard.key("limits"), "x")
+    set_limit(shard, "open", unlimited=True)
+    unlimited = shard.execute("HGET", shard.key("limits"), "open")
+    shard.execute("HSET", shard.key("limits"), "x", unlimited)
     return "x", "tasks waiting for this limit had no wake-up time"
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import condition, first_of, suspended_task, wait
+from tests.work.replay.waits.wait_helpers import condition, first_of, suspended_task, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, edit_record, planted_error
 

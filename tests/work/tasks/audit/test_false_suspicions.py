@@ -15,13 +15,13 @@ from coordq.work.flows import calls
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.audit.calls import Suspect, repair_inconsistency
 from tests.work.flows.flow_client import FlowClient, node, plan
-from tests.work.handlers.waits.wait_helpers import (
+from tests.work.limits.limit_helpers import set_limit
+from tests.work.replay.waits.wait_helpers import (
     condition,
     first_of,
     send_signal_page,
     suspended_task,
 )
-from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, fill_shard, run_audit
 from tests.work.tasks.audit.planted_limit_errors import held_up

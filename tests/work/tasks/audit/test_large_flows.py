@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordq.base.ids import new_id
+from coordq.engine.codes import FLOWS
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.tasks.audit import calls
 from tests.work.flows.flow_client import FlowClient, node
@@ -23,7 +24,7 @@ def flows(shard: ShardClient) -> FlowClient:
 def large(flows: FlowClient) -> CompiledFlow:
     """A flow with one task more than are counted at once."""
     first = node("first")
-    rest = [replace(first, id=new_id()) for _ in range(calls.COUNTED_MAX)]
+    rest = [replace(first, id=new_id()) for _ in range(FLOWS.COUNTED_MAX)]
     return flows.start(first, *rest)
 
 

@@ -10,7 +10,7 @@ from coordq.base.ids import new_id
 from coordq.work.flows import calls
 from coordq.work.flows.model import CompiledNode
 from tests.work.flows.flow_client import NODE_TASK_NAMES, FlowClient, after, node
-from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page, suspend, wait
+from tests.work.replay.waits.wait_helpers import resolve, send_signal_page, suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 from tests.work.tasks.audit.test_no_false_repairs import BackgroundAudits

@@ -19,8 +19,8 @@ from coordq.work.tasks.audit.calls import (
     sort_keys,
 )
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.handlers.waits.wait_helpers import condition, first_of, suspended_task, wait
 from tests.work.limits.limit_helpers import set_limit
+from tests.work.replay.waits.wait_helpers import condition, first_of, suspended_task, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import (
     PLANTED_ERRORS,
@@ -354,7 +354,7 @@ def test_an_outdated_entry_does_not_decide_whose_list_it_is(shard: ShardClient) 
 
 def test_a_task_that_is_deleted_during_an_audit_is_passed_over() -> None:
     """Its key was still there when the keys were listed. A key that is no id names no task."""
-    page = sort_keys("root:", [f"root:t:{UNKNOWN_ID}".encode(), b"root:t:junk"])
+    page = sort_keys("root:", [f"root:t:{UNKNOWN_ID}", "root:t:junk"])
     scan = WaitGraphScan()
 
     scan.read(page.tasks, [None])

@@ -19,14 +19,14 @@ from coordq import Agent
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.catalog_entry import describe_handler
 from coordq.work.tasks.catalog.validation import ArgumentValidator
-from coordq.work.tasks.values.ambiguous_values import HEADER
+from coordq.work.values.ambiguous_values import HEADER
 
 pytestmark = pytest.mark.integration
 
 
 class _Tree(BaseModel):
     x: int = Field(alias="X", gt=0)
-    children: list["_Tree"] = []
+    children: list[_Tree] = []
 
 
 class _Converting(BaseModel):

@@ -83,7 +83,7 @@ def test_options_of_the_call_win(client: Client) -> None:
     run_burst(client, mailer(**declared))
 
     task = client.tasks.enqueue(
-        "send", queue="default", at=1, unique=None, headers={"b": "2"}
+        "send", queue="default", at=10**9, unique=None, headers={"b": "2"}
     ).describe()
 
     assert (task.queue, task.state, task.spec.headers) == ("default", "ready", {"a": "1", "b": "2"})

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from coordq.work.claims.calls import Claimant, list_ready_routes
 from coordq.work.tasks.calls.heartbeat import watch_leases
 from tests.work.shard_client import ShardClient
 
@@ -106,3 +107,50 @@ def test_an_outside_agent_gets_as_much_time_as_the_outage_took(shard: ShardClien
 
     assert shard.state(gone.id) == "ready"
     assert 20_000 < (shard.task(cut_off.id).lease_left_ms or 0) <= 40_000
+
+
+def poll(shard: ShardClient, times: int) -> None:
+    """Let an outside agent ask for work."""
+    claimant = Claimant("bob", "", (), (), ("default",), LEASE_MS, ())
+    for _ in range(times):
+        shard.run(list_ready_routes(0, claimant))
+
+
+def let_time_pass(shard: ShardClient, ms: int) -> None:
+    """Move what Redis knows about outages and polls into the past, and end the grace period."""
+    for field in "since", "until", "watched":
+        if shard.execute("HEXISTS", shard.key("outage"), field):
+            shard.execute("HINCRBY", shard.key("outage"), field, -ms)
+    shard.execute("DEL", shard.key("reclaim-grace"), shard.key("external-claimants"))
+
+
+@pytest.mark.parametrize(("polls", "reclaimed"), [(1, 1), (2, 0)])
+def test_the_silence_of_a_polling_agent_is_an_outage(
+    shard: ShardClient, polls: int, reclaimed: int
+) -> None:
+    """No worker or supervisor runs. An agent that has asked only once is not expected back."""
+    shard.enqueue()
+    held = shard.claim_only(claimant="ada:a")
+    shard.execute("DEL", shard.key("workers"))
+    poll(shard, polls)
+    let_time_pass(shard, 40_000)
+    shard.expire_leases(held, ago_ms=1000)
+
+    assert shard.reclaim_expired().count == reclaimed
+
+
+def test_an_agent_that_polls_briefly_once_a_minute_still_takes_over(shard: ShardClient) -> None:
+    """Its first pause looks like an outage, but the second does not."""
+    shard.enqueue()
+    held = shard.claim_only(claimant="ada:a")
+    shard.execute("DEL", shard.key("workers"))
+    poll(shard, 2)
+    shard.expire_leases(held, ago_ms=1000)
+    counts = []
+    for _ in range(2):
+        let_time_pass(shard, 60_000)
+        poll(shard, 1)
+        counts.append(shard.reclaim_expired().count)
+        poll(shard, 2)
+
+    assert counts == [0, 1]

@@ -7,8 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from coordq.work.claims.calls import list_external_claims, renew_claim
+from coordq.work.journal.calls import checkpoint
 from coordq.work.tasks.calls.heartbeat import reclaim_expired, release, release_worker_claims
-from coordq.work.tasks.calls.task_data import checkpoint, start_suspect
+from coordq.work.tasks.calls.task_data import start_suspect
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -73,7 +74,7 @@ def test_a_claim_without_a_record_has_no_holder(
     shard.execute(damage[0], shard.key(f"t:{lost.id}"), *damage[1:])
 
     assert shard.run(renew_claim(lost.key, 60_000)) is None
-    assert shard.run(list_external_claims(0)) == {kept.key.encode(): "ada"}
+    assert shard.run(list_external_claims(0)) == {kept.key: "ada"}
 
 
 def test_a_running_task_without_a_lease_is_not_held(shard: ShardClient) -> None:
@@ -101,4 +102,4 @@ def test_claims_are_found_among_several_pages_of_leases(shard: ShardClient) -> N
     held = [shard.claim_by_id(shard.enqueue(), claimant="ada:1") for _ in range(8)]
     shard.execute("ZADD", shard.key("lease"), *(word for n in range(1200) for word in (1, n)))
 
-    assert shard.run(list_external_claims(0)) == {one.key.encode(): "ada" for one in held}
+    assert shard.run(list_external_claims(0)) == {one.key: "ada" for one in held}

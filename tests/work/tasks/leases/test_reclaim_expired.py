@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.engine.codes import CRASHES
 from coordq.errors import StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
-from coordq.work.worker.child.claiming.suspect_turns import SHARED_CRASHES_MAX
 from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
@@ -108,10 +108,10 @@ def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> 
     crash()
     assert shard.run(get_suspicion(task_id))[0] == 0, "it had not started, so it was not the cause"
 
-    for turns in [*[(False,)] * SHARED_CRASHES_MAX, (), *[(True,)] * 3]:
+    for turns in [*[(False,)] * CRASHES.SHARED_MAX, (), *[(True,)] * 3]:
         crash(*turns)
     task = shard.task(task_id)
-    assert (task.reason, task.crashes) == ("poison", 5 + SHARED_CRASHES_MAX)
+    assert (task.reason, task.crashes) == ("poison", 5 + CRASHES.SHARED_MAX)
 
     shard.requeue(task_id)
     shard.claim_only()

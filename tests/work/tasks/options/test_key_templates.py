@@ -18,7 +18,7 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InlineRunner, InProcessWorker
 from coordq.work.tasks.options.key_templates import KeyField, KeyTemplate, fill_keys
-from coordq.work.tasks.values.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.values.ambiguous_values import AmbiguousValue, split_readings
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
@@ -60,6 +60,7 @@ def declared(client: coordq.Client) -> coordq.Client:
 @pytest.fixture
 def paused(client: coordq.Client) -> coordq.Client:
     """A client of a namespace in which the tasks of the account "closed" cannot start."""
+    client.limits.set("api", unlimited=True)
     client.limits.set("account", concurrency=1)
     client.limits.pause("account:closed", 3600)
     return client
@@ -249,6 +250,7 @@ def test_a_task_that_came_before_its_declaration_waits_for_its_key(paused: coord
 @pytest.mark.integration
 def test_a_flow_fills_keys_from_the_results_of_other_tasks(paused: coordq.Client) -> None:
     """The same text in a node's own options stays as it is."""
+    paused.limits.set("overruled", unlimited=True)
     flow = Flow("f", limits=["overruled"])
     account = flow.task(same, {"value": "closed"})
     flow.task(sync, {"account": account}, key="function")

@@ -12,10 +12,10 @@ from pydantic import SecretStr
 import coordq
 from coordq import Agent, Backoff, Client, Flow
 from coordq.testing import InProcessWorker, run_burst
+from coordq.work.journal.calls import append
+from coordq.work.journal.model import Entry, WriteLabel
 from coordq.work.tasks.catalog import late_declarations
 from coordq.work.tasks.catalog.declared_options import with_declared_options
-from coordq.work.tasks.journal.calls import append
-from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.options.model import DEFAULTS, make_template, merge_options
 from tests.waiting import wait_until
 from tests.work.limits.limit_helpers import set_limit

@@ -8,12 +8,12 @@ from coordq.base.ids import child_id
 from coordq.engine.call import Call
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
-from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
-from coordq.work.handlers.spawn import as_spawn, spawn_many
+from coordq.work.journal.model import Entry, WriteLabel
+from coordq.work.replay.context_protocols import SpawnRequest, SpawnWrite
+from coordq.work.replay.spawn_calls import as_spawn, spawn_many
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.work.shard_client import ShardClient, task_request
 
 

@@ -12,7 +12,7 @@ import pytest
 from coordq.engine.scripts import lua_root
 from coordq.work.flows import calls
 from coordq.work.flows.model import Edge
-from coordq.work.handlers.spawn import keep_tasks
+from coordq.work.replay.spawn_calls import keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.maintenance import cleanup
 from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
@@ -35,16 +35,8 @@ def too_old(shard: ShardClient, task_id: str) -> None:
     shard.run(cleanup(0, dead_ms=86_400_000))
 
 
-def too_many(shard: ShardClient, _: str) -> None:
-    """Push all dead letters out by younger ones."""
-    younger = [word for number in range(10_000) for word in (2**50, number)]
-    shard.execute("ZADD", shard.key("dead"), *younger)
-    shard.finish_one(shard.claim_by_id(shard.enqueue()), "failed")
-    shard.execute("ZREMRANGEBYSCORE", shard.key("dead"), 2**50, 2**50)
-
-
 Delete = Callable[[ShardClient, str], None]
-each_deletion = pytest.mark.parametrize("delete", [purge, too_old, too_many])
+each_deletion = pytest.mark.parametrize("delete", [purge, too_old])
 
 
 @each_deletion
@@ -133,8 +125,8 @@ def test_a_repair_releases_what_a_lost_record_needed(shard: ShardClient) -> None
     assert task_keys(shard) == []
 
 
-def test_only_one_library_deletes_records() -> None:
-    """The exceptions undo or replace a record within the call that writes it."""
+def test_only_retention_deletes_records() -> None:
+    """The exceptions shorten an expiry, or undo or replace a record that their call has written."""
     removal = re.compile(r"'(DEL|UNLINK|P?EXPIRE(AT)?)',[^)]*'t:'|'t:'[^\n]*'[EP]X'")
     root = Path(str(lua_root()))
     found = {
@@ -143,12 +135,14 @@ def test_only_one_library_deletes_records() -> None:
         if (amount := len(removal.findall(file.read_text())))
     }
 
+    owners = ("tasks/lib/retention.lua", "tasks/lib/expiring_record.lua")
     exceptions = (
         "tasks/lib/create_tasks.lua",
+        "tasks/lib/expire_result.lua",
         "tasks/lib/plain_enqueue.lua",
-        "tasks/lib/spawn.lua",
+        "journal/lib/spawn.lua",
     )
-    assert found == {"tasks/lib/retention.lua": 2} | dict.fromkeys(exceptions, 1)
+    assert found == dict.fromkeys((*owners, *exceptions), 1)
 
 
 class RandomTasks:

@@ -14,13 +14,13 @@ from coordq.base.ids import child_id
 from coordq.engine.call import Call
 from coordq.errors import QueueFull, StaleClaim, TaskCancelled, UnrecognizedData
 from coordq.work.flows import calls
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import as_spawn, keep_tasks, spawn_digest
+from coordq.work.journal.calls import read_page
+from coordq.work.journal.model import Entry, WriteLabel
+from coordq.work.replay.context_protocols import SpawnRequest
+from coordq.work.replay.spawn_calls import as_spawn, keep_tasks, spawn_digest
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.journal.calls import read_page
-from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.flows.flow_client import FlowClient, node

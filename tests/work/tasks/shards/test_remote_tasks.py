@@ -13,8 +13,8 @@ from coordq.base.ids import child_id, new_id
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled, TaskNotFound
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.replay.context_protocols import SpawnRequest
+from coordq.work.replay.spawn_calls import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.shards._sync.api import flush_outbox

@@ -58,6 +58,7 @@ def test_as_many_start_as_the_limit_says(
 ) -> None:
     """Neither more nor fewer, wherever they are, and although they were enqueued before it."""
     ids = [shards[shard].enqueue(tenant="acme", limits=["api:a"]) for shard in where * 2]
+    shards.client.limits.set("api", unlimited=True)
     shards.client.limits.set(name, **settings)
 
     assert len(shards.claim_all() + shards.claim_all()) == 3
@@ -149,6 +150,7 @@ def test_a_late_release_does_not_free_the_next_run(shards: ShardedNamespace) -> 
 
 def test_a_pause_by_a_handler_holds_everywhere(shards: ShardedNamespace) -> None:
     """The provider has refused the whole fleet, not one shard."""
+    shards.client.limits.set("api", unlimited=True)
     for shard in range(4):
         shards[shard].enqueue(limits=["api"])
     shards.finish(*shards.claim(2), "rate-limited", b"api", 600_000)
@@ -175,7 +177,7 @@ def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: Lossy
     assert shards[1].run(read_outbox(1, 0, applied=applied)) == []
 
 
-def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]:  # noqa: C901 - a case for each call
+def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]:
     """Make calls in any order, and check the limits after each. Returns what runs in the end."""
     running: list[Claim] = []
     asked: list[Any] = []

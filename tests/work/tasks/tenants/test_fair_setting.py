@@ -159,7 +159,7 @@ def test_a_queue_is_fair_if_all_its_shards_are() -> None:
     from coordq.work.tasks.queues.calls import merge_queues, read_queue
 
     parts: list[Queue] = [
-        read_queue("q", [b"settings", settings], -1) for settings in (b"0 0 0 0 0", b"0 0 0 0 0 1")
+        read_queue("q", ["settings", settings], -1) for settings in ("0 0 0 0 0", "0 0 0 0 0 1")
     ]
 
     assert [part.fair for part in parts] == [True, False]

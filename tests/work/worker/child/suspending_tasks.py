@@ -5,7 +5,6 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from coordq import Client
 
@@ -220,10 +219,7 @@ AGENT = """
 """
 
 
-W = TypeVar("W")
-
-
-def lasting(new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
+def lasting[W](new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
     """Start a worker with the agent of this module."""
     file = folder / "lasting.py"
     file.write_text(textwrap.dedent(AGENT))

@@ -18,12 +18,12 @@ from coordq.base import clock
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context
-from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.replay.current import find_task_context
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.progress import Progress
+from coordq.work.values.blob_reference import VALUE_MAX
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.running.outcomes import result_too_large
 from tests.claims import (

@@ -6,7 +6,6 @@ import signal
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -84,10 +83,7 @@ AGENT = """
 """
 
 
-W = TypeVar("W")
-
-
-def start_worker(new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
+def start_worker[W](new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
     """Start a worker with the agent of this module."""
     file = folder / "grower.py"
     file.write_text(textwrap.dedent(AGENT))

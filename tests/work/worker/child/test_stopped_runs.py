@@ -14,12 +14,12 @@ import pytest
 from coordq import Client, Context, Middleware, SyncContext
 from coordq.engine.async_engine import open_async_engine
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.replay.errors import cancellation
-from coordq.work.handlers.replay.writer import BUFFER_BYTES
+from coordq.work.journal.model import STEP, SUCCEEDED, Entry
+from coordq.work.journal.parsed import ParsedJournal
+from coordq.work.replay.errors import cancellation
+from coordq.work.replay.writer import BUFFER_BYTES
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry
-from coordq.work.tasks.journal.parsed import ParsedJournal
 from coordq.work.worker.child.running.executor import Executor
 from tests.claims import agent_of
 from tests.waiting import wait_until, wait_until_async

@@ -18,6 +18,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware
 from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.model import Task
+from tests.approvals import approve_pending
 from tests.claims import claim_of, error_of, outcome_of
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.servers import Server
@@ -309,6 +310,6 @@ def test_a_loop_that_is_killed_after_a_checkpoint_asks_and_spawns_anew(
 
     for times, region in enumerate(("eu", "us"), 1):
         wait_until_suspended(client, handle.id, times=times)
-        client.tasks.approve(handle.id, value=region)
+        approve_pending(client, handle.id, value=region)
 
     assert handle.result(timeout=60) == ["eu", "us"]

@@ -14,10 +14,9 @@ import coordq
 from coordq import Agent, Client, Context
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.engine.codes import DUE
+from coordq.engine.codes import CRASHES, DUE
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.options.spec import SUSPECT_CRASHES
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import Slots
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
@@ -29,6 +28,7 @@ from tests.claims import agent_of, error_of
 from tests.waiting import wait_until_async
 from tests.work.manual_worker import claim_task, succeed
 from tests.work.worker.child.test_slots import a_claim
+from tests.work.worker.child_pools import lone_suspects
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def table() -> Iterator[SharedClaimTable]:
     table.close()
 
 
-@pytest.mark.parametrize("kind", [{}, {"has_checkpoint": True}, {"crashes": SUSPECT_CRASHES}])
+@pytest.mark.parametrize("kind", [{}, {"has_checkpoint": True}, {"crashes": CRASHES.SUSPECT}])
 async def test_a_claim_that_is_stopped_as_it_arrives_is_given_back(
     kind: dict[str, Any], table: SharedClaimTable, redis_url: str, namespace: str
 ) -> None:
@@ -58,6 +58,7 @@ async def test_a_claim_that_is_stopped_as_it_arrives_is_given_back(
             times=TimeAccounting(),
             agent_counters=AgentCounterTable([]),
             on_failure=committed.set_exception,
+            suspects=lone_suspects(),
         )
 
         runner.start(replace(a_claim(), **kind), lambda _, outcome: committed.set_result(outcome))
@@ -87,6 +88,7 @@ async def started(
             times=TimeAccounting(),
             agent_counters=AgentCounterTable([(agent.name, agent.handlers)]),
             on_failure=committed.set_exception,
+            suspects=lone_suspects(),
         )
         runner.start(claim, lambda _, outcome: committed.set_result(outcome))
         yield runner, committed
@@ -104,7 +106,7 @@ async def test_a_suspect_runs_alone_with_its_inputs(
         return [ctx.state, table.claims()[0].phase.name]
 
     client.tasks.enqueue("job")
-    claim = replace(claim_task(client), crashes=SUSPECT_CRASHES, has_checkpoint=True)
+    claim = replace(claim_task(client), crashes=CRASHES.SUSPECT, has_checkpoint=True)
     checkpoint = keys.checkpoint(keys.root(client.namespace, 0), claim.id)
     client.engine.execute(0, "HSET", checkpoint, "state", "7")
 
@@ -123,7 +125,7 @@ async def test_a_suspect_that_has_lost_its_claim_while_it_waited_does_not_run(
         runs.append(1)
 
     client.tasks.enqueue("job")
-    claim = replace(claim_task(client), crashes=SUSPECT_CRASHES)
+    claim = replace(claim_task(client), crashes=CRASHES.SUSPECT)
     succeed(client, claim)
 
     async with started(client, table, agent_of(job)[0], claim) as (_, committed):

@@ -76,7 +76,7 @@ CASES += [pytest.param(way, "uvloop", True, True, marks=pytest.mark.long) for wa
 
 
 @pytest.mark.parametrize(("way", "loop", "has_table", "preload"), CASES)
-def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story for all endings
+def test_a_task_leaves_nothing_behind_however_it_ends(
     *,
     new_worker: NewWorker,
     client: Client,

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
@@ -17,8 +17,6 @@ from coordq.coordination.consensus.model import encode_value
 from coordq.coordination.consensus.store_connections import ScopeAddress
 from coordq.errors import InvalidInput, InvalidOption
 
-R = TypeVar("R")
-
 
 class ConsensusLog:
     """A totally ordered log of JSON values, numbered from 1. Created by `client.consensus.log`."""
@@ -28,7 +26,7 @@ class ConsensusLog:
         self._address = address
         self.name = name
 
-    def _run(self, work: Callable[[LogRows], Coroutine[Any, Any, R]]) -> R:
+    def _run[R](self, work: Callable[[LogRows], Coroutine[Any, Any, R]]) -> R:
         return self._runner.run(lambda stores: work(stores.log(self._address, self.name).rows))
 
     def append(self, values: list[Any], *, if_last_index: int | None = None) -> int:

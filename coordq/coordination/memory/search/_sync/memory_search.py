@@ -128,7 +128,7 @@ class MemorySearch:
                     calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
                 )
             # Redis rejects writes, so retry without incrementing the entries' use counts.
-            except (RedisFull, ReadOnly, RedisAccessDenied):
+            except RedisFull, ReadOnly, RedisAccessDenied:
                 valid = engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)

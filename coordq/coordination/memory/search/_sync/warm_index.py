@@ -26,7 +26,7 @@ class WarmIndex:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.stores = {tier: SQLiteStore() for tier in TIERS}
-        self._cursor = b""
+        self._cursor = ""
         self._versions: dict[str, dict[str, int]] = {tier: {} for tier in TIERS}
         self._expires_ms: dict[str, int] = {}
         self._next_expiry_ms = math.inf
@@ -62,7 +62,7 @@ class WarmIndex:
         if ids:
             # Clear the cursor during the read. If the read is interrupted, the next call then
             # compares the versions of all entries, and misses no change.
-            self._cursor = b""
+            self._cursor = ""
             self._read(list(dict.fromkeys(ids)))
         self._cursor = cursor
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
@@ -22,7 +22,7 @@ from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
 from coordq.coordination.memory.tiers.calls import BATCH, IN_REDIS, TierStatus
 from coordq.engine import dry_run, keys
-from coordq.engine.call import Argument
+from coordq.engine.call import Argument, as_dict, as_text
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
@@ -33,7 +33,6 @@ from coordq.errors import (
     suppress_errors,
 )
 
-T = TypeVar("T")
 STORE_ERRORS: Final = (ColdStoreUnreachable, WrongColdStore, InvalidSetting)
 TOMBSTONE_MS: Final = 600_000
 """The minimum time that Redis keeps a forgotten entry's tombstone.
@@ -62,7 +61,7 @@ class ColdTier:
     def _chosen(self) -> ChosenStore:
         return choose_store(self._engine.address)
 
-    def blocking(self, function: Callable[..., T], *args: object) -> T:
+    def blocking[T](self, function: Callable[..., T], *args: object) -> T:
         """Runs a blocking function in a thread."""
         return run_in_thread(partial(function, *args))
 
@@ -151,8 +150,8 @@ class ColdTier:
     def states(self, ids: Sequence[bytes]) -> list[MemoryEntry]:
         """Returns the given entries as Redis knows them, with metadata but no content."""
         states = self.command("HMGET", memory_keys.memory_known, *ids) if ids else []
-        known = [(entry_id, state) for entry_id, state in zip(ids, states, strict=True) if state]
-        return read_each("memory entry", tier_calls.entry_from_state, known)
+        known = [[entry_id, state] for entry_id, state in zip(ids, states, strict=True) if state]
+        return read_each("memory entry", tier_calls.entry_from_state, as_text(known))
 
     def page(self, after_id: str, limit: int, where: RowFilter) -> list[MemoryRow]:
         """Returns the next page of cold store rows, ordered by ID. Rows may be out of date."""
@@ -197,7 +196,7 @@ class ColdTier:
         return read_each(
             "memory tombstone",
             lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
-            zip(reply[::2], reply[1::2], strict=True),
+            as_dict(reply).items(),
         )
 
     def embed_some(self, embedder: MemoryEmbedder) -> set[str]:
@@ -215,9 +214,8 @@ class ColdTier:
         if shown != IN_REDIS:
             return shown
         return (
-            f"Redis, which keeps {self.limits.cold:,} cold entries or "
-            f"{self.limits.cold_bytes >> 20} MiB and then deletes the weakest ({status.dropped:,} "
-            f"so far). To keep all, give clients and supervisors {ENV_VAR}=postgres://..."
+            "Redis, which has room for a limited number. For more, give clients and supervisors "
+            f"{ENV_VAR}=postgres://..."
         )
 
     def close(self) -> None:

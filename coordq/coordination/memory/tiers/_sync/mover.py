@@ -16,10 +16,9 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from itertools import accumulate
 from typing import Final
 
-from coordq.base.content_hash import digest
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
@@ -36,20 +35,16 @@ from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
 from coordq.coordination.memory.tiers._sync.cold_tier import TOMBSTONE_MS, ColdTier
 from coordq.coordination.memory.tiers.calls import BATCH, Action, Sized
-from coordq.coordination.memory.tiers.retention import WARM_STRENGTH, strength, surplus
-from coordq.engine.call import chunks
+from coordq.coordination.memory.tiers.retention import WARM_STRENGTH, TierLimits, strength, surplus
+from coordq.engine.call import as_text, chunks
+from coordq.engine.codes import MEMORY
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, RedisFull
 
 CLIENT_BACKOFF_MS: Final = 10_000
 """How long other clients wait before making room, after one client has tried to do so.
 
-The period starts when that client begins moving entries, or finds nothing to evict.
-"""
-REVIEW_MAX: Final = 1000
-"""The maximum number of entries in the ZSET `memory_keys.memory_review`.
-
-This must match the limit in lua/memory/lib/memory.lua.
+The period starts when that client begins moving entries.
 """
 VECTOR_BYTES_MAX: Final = 4 * 16_000
 _log = logging.getLogger("coordq")
@@ -97,7 +92,7 @@ class TierMover:
         status = self._engine.run(tier_calls.tier_status())
         near_limit = retention.is_near_limit(status.used_bytes, status.limit_bytes)
         can_move = status.warm > 0 and (self._cold.chosen()).store is not None
-        return status.warm > 1.02 * self._cold.limits.warm or (near_limit and can_move)
+        return can_move and (near_limit or status.warm > 1.02 * self._cold.limits.warm)
 
     def make_room(self) -> None:
         """Moves surplus warm entries to the cold tier, and logs any error.
@@ -114,31 +109,6 @@ class TierMover:
                     command("DEL", key)
         except CoordqError as error:
             _log.warning("warm memory entries cannot become cold: %s", error)
-
-    def evict_for(self, scope: str, size: int, tier: str) -> None:
-        """Makes room for an entry of `size` bytes that was rejected because the memory is full.
-
-        Deletes entries of tenants that use more space than the new entry's tenant. Entries that
-        could move to a cold store instead are never deleted.
-        """
-        command = self._cold.command
-        owner = retention.owner_of(scope)
-        key = partial(memory_keys.memory_refused, owner=digest(owner))
-        # A recent scan found nothing to evict for this tenant, so do not scan again yet.
-        if command("EXISTS", key):
-            return
-        sized = entries_in_redis(self._engine)
-        status = self._engine.run(tier_calls.tier_status())
-        hot = _in_tier(sized, "hot")
-        if tier == "hot" and len(hot) >= calls.TIER_MAX:
-            amounts = [(entry, 1) for entry, _ in hot]
-            leaving = retention.entries_to_evict(owner, 1, amounts, status.now_ms)
-        else:
-            can_move = status.has_store or (self._cold.chosen()).store is not None
-            leaving = _entries_to_evict_by_size(owner, size, hot if can_move else sized, status)
-        if not leaving:
-            command("SET", key, 1, "PX", CLIENT_BACKOFF_MS)
-        self._drop(status.identity or tier_calls.IN_REDIS, leaving, "the full memory")
 
     def update_row(self, entry_id: str) -> None:
         """Copies an entry's state to its cold store row, if any. Errors are logged."""
@@ -167,7 +137,7 @@ class TierMover:
         after = cold.command("HGET", memory_keys.memory_store, "restore_after")
         if after is None or status.used_bytes > status.limit_bytes:
             return False
-        rows = cold.blocking(store.page, after.decode(errors="replace"), BATCH)
+        rows = cold.blocking(store.page, as_text(after), BATCH)
         entries = [stored.entry for stored in read_stored(rows)]
         deadline_ms = status.now_ms + TOMBSTONE_MS // 2
         last = rows[-1].id if rows else ""
@@ -179,11 +149,10 @@ class TierMover:
     def _demote(self, sized: Sized) -> None:
         """Makes warm entries cold if their `strength` is too low or the warm tier is too full.
 
-        Without a cold store, cold entries stay in Redis. If there are too many, the entries with
-        the lowest strength are deleted.
+        Without a cold store, cold entries stay in Redis. Once that tier is full, further entries
+        stay warm, until the warm tier is full too and rejects new ones.
         """
         cold = self._cold
-        limits = self._cold.limits
         now_ms, room = self._time_and_room(sized)
         leaving = self._entries_to_demote(_in_tier(sized, "warm"), now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
@@ -193,19 +162,7 @@ class TierMover:
         if store is not None:
             self._archive(store, identity, [*leaving, *still_here])
             return
-        if self._move(identity, "archive", leaving):
-            sized = entries_in_redis(self._engine)
-        kept = _in_tier(sized, "cold")
-        weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
-        self._drop(identity, weakest, cold.describe())
-
-    def _drop(self, identity: str, entries: list[MemoryEntry], place: str) -> None:
-        """Deletes entries to free space, and logs which tenants owned them."""
-        if dropped := self._move(identity, "drop", entries):
-            owners = Counter(retention.owner_of(entry.scope) for entry in entries)
-            named = ", ".join(f"{owner} ({count})" for owner, count in owners.most_common(5))
-            text = "%d memory entries are deleted from %s. They belonged to the largest owners: %s"
-            _log.warning(text, dropped, place, named)
+        self._move(identity, "archive", _that_fit(leaving, sized, cold.limits))
 
     def _time_and_room(self, sized: Sized) -> tuple[int, int | None]:
         """Returns the Redis time, and how many bytes `maxmemory` leaves for the warm tier.
@@ -234,7 +191,7 @@ class TierMover:
         limits = self._cold.limits
         over = surplus(strong, now_ms, limits.warm, limits.warm_bytes)
         if room is not None:
-            in_redis = [(entry, size + retention.TEXT_BYTES) for entry, size in strong]
+            in_redis = [(entry, size + MEMORY.TEXT_BYTES) for entry, size in strong]
             over = max(over, surplus(in_redis, now_ms, limits.warm, room), key=len)
         return weak + over
 
@@ -296,7 +253,7 @@ class TierMover:
         too. Returns the entries that are in Redis afterwards.
         """
         cold = self._cold
-        ids = cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
+        ids = cold.command("ZRANGE", memory_keys.memory_review, 0, MEMORY.REVIEW_MAX)
         warm = _in_tier(sized, "warm")
         now_ms, room = self._time_and_room(sized)
         for batch in chunks(ids, BATCH):
@@ -348,27 +305,14 @@ def entries_in_redis(engine: Engine) -> Sized:
     return sized
 
 
-def _entries_to_evict_by_size(
-    owner: str, size: int, deletable: Sized, status: tier_calls.TierStatus
-) -> list[MemoryEntry]:
-    """Returns the entries to evict for a new entry when the memory has reached a size limit."""
-    overhead = retention.STATE_BYTES + retention.TEXT_BYTES
-    over_share = status.used_bytes + size + overhead - status.limit_bytes
-    if status.limit_bytes and over_share > 0:
-        bound = status.limit_bytes
-        needed = max(over_share, size + overhead)
-    # The size limit of the hot and warm tiers together was reached. Delete only hot entries,
-    # because warm entries can become cold instead.
-    else:
-        deletable = _in_tier(deletable, "hot")
-        bound = calls.BYTES_MAX
-        needed = size + overhead
-    amounts = [(entry, own_size + overhead) for entry, own_size in deletable]
-    # Evict nothing if the deletable entries fill at most a third of the limit. The memory is then
-    # probably full because the cold store is down, so other entries cannot leave Redis.
-    if sum(amount for _, amount in amounts) <= bound / 3:
-        return []
-    return retention.entries_to_evict(owner, needed, amounts, status.now_ms)
+def _that_fit(entries: list[MemoryEntry], sized: Sized, limits: TierLimits) -> list[MemoryEntry]:
+    """Returns as many of `entries` as fit into a cold tier that is kept in Redis."""
+    sizes = {entry.id: size for entry, size in sized}
+    cold_sizes = [size for _, size in _in_tier(sized, "cold")]
+    room_bytes = limits.cold_bytes - sum(cold_sizes)
+    candidates = entries[: max(0, limits.cold - len(cold_sizes))]
+    totals = accumulate(sizes[entry.id] for entry in candidates)
+    return [entry for entry, total in zip(candidates, totals, strict=True) if total <= room_bytes]
 
 
 def _in_tier(sized: Sized, tier: str) -> Sized:

@@ -85,7 +85,7 @@ def ended_version(engine: Engine, task_id: str) -> int | None:
     """Returns the task's version if it has succeeded or failed, or else None."""
     try:
         task: Task = (engine.run(get_task(task_id))).task
-    except (TaskNotFound, UnrecognizedData):
+    except TaskNotFound, UnrecognizedData:
         return None
     return task.version if task.state.value in OUTCOMES else None
 
@@ -101,9 +101,9 @@ def without_forgotten(engine: Engine, ended: list[MemoryEntry]) -> list[MemoryEn
     return kept
 
 
-def _read_summary(field: str, value: bytes) -> MemoryEntry:
+def _read_summary(field: str, value: str) -> MemoryEntry:
     agent, name, outcome = field.split(" ")
-    ms, rest = value.split(b" ", 1)
+    ms, rest = value.split(" ", 1)
     kind, _, tenant = outcome.partition("@")
     *texts, version = read_json(rest)
     task_id, queue, text = check_shape(texts, [str])

@@ -12,11 +12,11 @@ from coordq.coordination.plans.calls import PlanCursor, PlanInfo, PlanOptions
 from coordq.coordination.plans.model import PlanConflict, plan_not_found
 from coordq.coordination.plans.replication.stored_plan import StoredPlan, read_conflict
 from coordq.engine import keys
+from coordq.engine.codes import PLANS
 from coordq.engine.sync_engine import Engine
 from coordq.errors import UnrecognizedData
 
 CHUNK_BYTES: Final = 256 * 1024
-CONFLICTS_KEPT: Final = 1000
 
 
 def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
@@ -58,7 +58,7 @@ def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
 def read_conflicts(engine: Engine, cursor: PlanCursor) -> list[PlanConflict]:
     """Reads the conflicts that replicas have reported, oldest first."""
     key = plan_keys.plan_conflicts(keys.root(engine.namespace, cursor.shard), cursor.name)
-    texts = engine.execute(cursor.shard, "LRANGE", key, -CONFLICTS_KEPT, -1)
+    texts = engine.execute(cursor.shard, "LRANGE", key, -PLANS.CONFLICTS_KEPT, -1)
     return read_each("conflict", read_conflict, zip(texts))
 
 

@@ -20,9 +20,8 @@ def last_driver(engine: Engine, plan: str, shard: int) -> LastDriver:
     """Returns the task that is running the plan, or that ran it last."""
     key = plan_keys.plan(keys.root(engine.namespace, shard), plan)
     fields = ("driver", "driver_tenant", "driver_has_budget")
-    stored = engine.execute(shard, "HMGET", key, *fields)
-    task_id, tenant, has_budget = (str(text or b"", errors="replace") for text in stored)
-    return LastDriver(task_id, tenant, has_budget == "1")
+    task_id, tenant, has_budget = engine.execute_text(shard, "HMGET", key, *fields)
+    return LastDriver(task_id or "", tenant or "", has_budget == "1")
 
 
 def check_handover(

@@ -30,8 +30,8 @@ def wait_for_events(
     root = keys.root(engine.namespace, plan.shard)
     key = plan_keys.plan_events(root, plan.name)
     if not after:
-        newest = engine.execute(plan.shard, "XREVRANGE", key, "+", "-", "COUNT", 1)
-        after = newest[0][0].decode() if newest else "0-0"
+        newest = engine.execute_text(plan.shard, "XREVRANGE", key, "+", "-", "COUNT", 1)
+        after = newest[0][0] if newest else "0-0"
     if not (isinstance(after, str) and _CURSOR.fullmatch(after)):
         raise InvalidInput(
             f"{after!r:.80} is not a cursor of plan {plan.name!r}. Pass the cursor of the last "
@@ -50,14 +50,14 @@ def wait_for_events(
             with suppress(ReadOnly, RedisAccessDenied, RedisFull):
                 ItemTasks(engine, plan.name, plan.shard).requeue_due()
         command = "XREAD", "COUNT", EVENTS_PER_READ, *block, "STREAMS", key, after
-        if reply := engine.execute(plan.shard, *command, timeout_s=block_s):
-            entries = dict(reply)[key.encode()]
+        if reply := engine.execute_text(plan.shard, *command, timeout_s=block_s):
+            entries = dict(reply)[key]
             events = tuple(_parse_event(fields[1]) for _, fields in entries)
-            return PlanEvents(events, entries[-1][0].decode())
+            return PlanEvents(events, entries[-1][0])
         if monotonic() >= deadline:
             return PlanEvents((), after)
 
 
-def _parse_event(text: bytes) -> PlanEvent:
-    item, kind, agent, *blockers = text.decode().split(" ", 3)
+def _parse_event(text: str) -> PlanEvent:
+    item, kind, agent, *blockers = text.split(" ", 3)
     return PlanEvent(item, kind, agent, tuple(read_json(blockers[0])) if blockers else ())

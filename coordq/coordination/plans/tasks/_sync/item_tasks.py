@@ -35,7 +35,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import template_of_call, with_current_tenant
-from coordq.work.tasks.values.payload import dump_args
+from coordq.work.values.payload import dump_args
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000
@@ -197,8 +197,8 @@ class ItemTasks:
         items = []
         while True:
             words = ("ZRANGEBYSCORE", key, f"({cursor!r}", "+inf", "WITHSCORES", "LIMIT", 0, PAGE)
-            flat: list[bytes] = self._engine.execute(self.shard, *words)
-            items += [item.decode(errors="replace") for item in flat[::2]]
+            flat: list[str] = self._engine.execute_text(self.shard, *words)
+            items += flat[::2]
             cursor = float(flat[-1]) if flat else cursor
             if len(flat) < 2 * PAGE:
                 return items, cursor

@@ -16,8 +16,8 @@ from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import announce_spawn, as_spawn
+from coordq.work.replay.context_protocols import SpawnRequest
+from coordq.work.replay.spawn_calls import announce_spawn, as_spawn
 from coordq.work.tasks.calls.budgets import check_budget, update_budget
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options.builtin_names import task_suffix

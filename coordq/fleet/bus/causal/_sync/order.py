@@ -20,7 +20,7 @@ from typing import Final
 
 from coordq.base.clock import monotonic
 from coordq.engine.call import BLOCK_S, chunks
-from coordq.engine.codes import CHANNEL, SETTLEMENT
+from coordq.engine.codes import BUS, CHANNEL, SETTLEMENT
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     ChannelFull,
@@ -36,9 +36,7 @@ from coordq.fleet.bus._sync import operations
 from coordq.fleet.bus._sync.operations import publish_messages
 from coordq.fleet.bus.calls.consumer_group import (
     CHANNELS_MAX,
-    LATER,
     LEASE_S,
-    NOTHING,
     ConsumerGroup,
     ExclusiveConsumerReply,
     acquire_exclusive_consumer,
@@ -52,11 +50,7 @@ from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult
 from coordq.fleet.bus.subscriptions._sync.group_member import GroupMember
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PrefetchBuffer
-from coordq.fleet.bus.subscriptions.received_messages import (
-    PrefetchedMessage,
-    Settled,
-    settlements,
-)
+from coordq.fleet.bus.subscriptions.received_messages import PrefetchedMessage, Settled, settlements
 from coordq.work.handlers.topics import matches
 from coordq.work.tasks.events.model import add_event
 
@@ -111,7 +105,7 @@ def _publish_batch(
     except ChannelFull as error:
         causal._undo(reserved, len(run) - len(error.facts["ids"]))  # noqa: SLF001
         raise
-    except (InvalidInput, NotFound, Refused):
+    except InvalidInput, NotFound, Refused:
         causal._undo(reserved)  # noqa: SLF001
         raise
     sent = sum(result.receivers > 0 and not result.shed for result in results)
@@ -156,8 +150,7 @@ def _check_not_ordered(group: ConsumerGroup) -> None:
 
 def release_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
     """Releases a consumer's exclusive reservation of a group."""
-    for shard in range(engine.shards):
-        engine.run(acquire_exclusive_consumer(shard, group.name, consumer, lease_s=0))
+    engine.run_on_shards(acquire_exclusive_consumer, group.name, consumer, lease_s=0)
 
 
 def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
@@ -347,13 +340,15 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         )
         if reply.owner:
             raise _conflict(self.group, reply)
-        lost = {channel for channel, remaining in reply.remaining.items() if remaining == NOTHING}
+        lost = {
+            channel for channel, remaining in reply.remaining.items() if remaining == BUS.HAS_ALL
+        }
         if lost:
             self._release(self._waiting.give_up_missing(lost))
-        coming = set(reply.remaining.values()) - {NOTHING}
+        coming = set(reply.remaining.values()) - {BUS.HAS_ALL}
         if not coming:
             return BLOCK_S
-        return FIND_AGAIN_S if coming == {LATER} else 0.0
+        return FIND_AGAIN_S if coming == {BUS.COMES_LATER} else 0.0
 
     # -- Visibility timeouts of buffered messages --------------------------------------------------
 

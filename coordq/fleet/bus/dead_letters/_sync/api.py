@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -16,8 +17,8 @@ from coordq.fleet.bus.dead_letters.calls import DeadMessage
 class BusDeadLettersAPI(APIBase):
     """Manages the messages that consumer groups have given up on.
 
-    Each shard keeps 10,000 dead letters. Beyond that, the group with the most dead letters loses
-    its oldest ones.
+    A message that has failed stays until it is requeued or purged. Of the messages that were shed,
+    each shard keeps 10,000.
     """
 
     def list(
@@ -25,25 +26,29 @@ class BusDeadLettersAPI(APIBase):
     ) -> builtins.list[DeadMessage]:
         """Returns dead letters, newest first, optionally of one group or channel."""
         whole("limit", limit)
+        letters = [letter for letter in self._scan(group, channel, limit)]
+        letters.sort(key=lambda letter: -letter.at_ms)
+        return letters[:limit]
+
+    def ids(self, *, group: str = "", channel: str = "") -> builtins.list[str]:
+        """Returns the IDs of all dead letters, or of one group or channel, without their bodies."""
+        return [letter.id for letter in self._scan(group, channel, sys.maxsize)]
+
+    def _scan(self, group: str, channel: str, limit: int) -> Iterator[DeadMessage]:
+        """Yields each shard's matching dead letters, newest first, until there are `limit`."""
         page_size = calls.PAGE_MAX if group or channel else min(limit, calls.PAGE_MAX)
-        letters: list[DeadMessage] = []
         for shard in range(self._shards):
             before = "+"
-            kept = 0
-            while kept < limit:
+            found = 0
+            while found < limit:
                 page = self._engine.run(calls.list_dead_letters(shard, before, limit=page_size))
-                matching = [
-                    letter
-                    for letter in page
-                    if group in {"", letter.group} and channel in {"", letter.channel}
-                ]
-                letters += matching
-                kept += len(matching)
+                for letter in page:
+                    if group in {"", letter.group} and channel in {"", letter.channel}:
+                        found += 1
+                        yield letter
                 if len(page) < page_size:
                     break
                 _, _, before = page[-1].id.partition("/")  # the id is `<shard>/<entry>`
-        letters.sort(key=lambda letter: -letter.at_ms)
-        return letters[:limit]
 
     def requeue(self, *ids: str) -> int:
         """Redelivers each dead letter to its original group. Returns how many were requeued."""

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from random import randrange
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base import tracing
 from coordq.base.clock import monotonic
@@ -58,7 +58,6 @@ from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 OnPart = Callable[[Any], None]
 OFFERS: Final = ("offer", "counter")
 NEGOTIATION: Final = (*OFFERS, "accept", "decline")
-T = TypeVar("T")
 CLEANUP_PAGE: Final = 25
 
 _log = logging.getLogger("coordq")
@@ -587,7 +586,7 @@ def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> 
             )
 
 
-def _open_or_join(engine: Engine, call: Call[T]) -> T:
+def _open_or_join[T](engine: Engine, call: Call[T]) -> T:
     """Opens or joins a session.
 
     If the agent is already in too many sessions, closes the expired sessions and retries.

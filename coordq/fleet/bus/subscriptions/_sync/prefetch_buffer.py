@@ -20,7 +20,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base.clock import monotonic
@@ -70,7 +70,6 @@ EVENTS_EVERY_S: Final = 0.25
 These are coordq's own events, and messages to an absent agent that the subscriber stands in for.
 """
 UNREADABLE: Final = "coordq did not write it"
-T = TypeVar("T")
 
 _log = logging.getLogger("coordq")
 
@@ -142,7 +141,7 @@ class PrefetchBuffer:
         self._outage.failed(error)
         sleep(OUTAGE_PAUSE_S)
 
-    def retry_in_outage(self, send: Callable[..., T], *args: Any) -> T:
+    def retry_in_outage[T](self, send: Callable[..., T], *args: Any) -> T:
         """Repeats a call until Redis answers it, or the subscription closes."""
         while True:
             try:

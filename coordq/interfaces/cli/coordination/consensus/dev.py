@@ -57,7 +57,13 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
     """
     from coordq.engine.embedded.data_dir import default_path
 
-    program = _find_etcd()
+    program = shutil.which("etcd") or shutil.which("etcd", path=Path(sys.executable).parent)
+    if program is None:
+        raise _voter_failed(
+            "There is no etcd on PATH. Install it with `apt install etcd-server` or `brew install "
+            "etcd`, or from https://etcd.io/docs/latest/install/. On one machine you may not need "
+            "it: without COORDQ_CONSENSUS, `client.consensus` uses the namespace's Redis."
+        )
     directory = data_dir or Path(f"{default_path()}-etcd")
     with _until_signal(), ExitStack() as running:
         try:
@@ -82,17 +88,6 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
         while True:
             time.sleep(_CHECK_EVERY_S)
             _report_ended(members)
-
-
-def _find_etcd() -> str:
-    program = shutil.which("etcd") or shutil.which("etcd", path=Path(sys.executable).parent)
-    if program is None:
-        raise _voter_failed(
-            "There is no etcd on PATH. Install it with `apt install etcd-server` or `brew install "
-            "etcd`, or from https://etcd.io/docs/latest/install/. On one machine you may not need "
-            "it: without COORDQ_CONSENSUS, `client.consensus` uses the namespace's Redis."
-        )
-    return program
 
 
 def _reserve_ports(directory: Path, first: int | None) -> list[int]:

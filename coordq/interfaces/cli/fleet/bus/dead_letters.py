@@ -8,7 +8,6 @@ from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import (
-    AT_ONCE_MAX,
     all_option,
     check_selection,
     confirm,
@@ -70,9 +69,8 @@ def bus_dead_letter_purge(
     cli: GlobalOptions, *, ids: tuple[str, ...], yes: bool, **filters: Any
 ) -> None:
     """Delete dead letters of the bus permanently."""
-    selection = pluralize(len(set(ids)), "dead letter") if ids else "all matching dead letters"
-    confirm(f"Delete {selection} permanently?", yes=yes)
     selected = _select(cli.client, ids, **filters)
+    confirm(f"Delete {pluralize(len(selected), 'dead letter')} permanently?", yes=yes)
     deleted = cli.client.bus.dead_letters.purge(*selected)
     print_changed(cli, "deleted", deleted, ids)
 
@@ -83,5 +81,4 @@ def _select(
     check_selection(ids, filtered=all or bool(group or channel))
     if ids:
         return list(dict.fromkeys(ids))
-    letters = client.bus.dead_letters.list(group=group, channel=channel, limit=AT_ONCE_MAX)
-    return [letter.id for letter in letters]
+    return client.bus.dead_letters.ids(group=group, channel=channel)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.base import clock
-from coordq.base.file_reader import read_lines
+from coordq.base.json_lines import parse_line
 from coordq.base.wording import pluralize
 from coordq.errors import AgentNotFound, invalid_message
 from coordq.interfaces.agent_notices import offline_notice
@@ -21,11 +21,11 @@ from coordq.interfaces.cli.fleet.bus import channels
 from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import parse_json, read_option_value
+from coordq.interfaces.cli.shared_options import parse_json, read_json_lines, read_option_value
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_time, format_time_of_day, one_line, value_text
-from coordq.work.tasks.values import ambiguous_values
+from coordq.work.values import ambiguous_values
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.copies.model import MessageCopy
@@ -218,7 +218,9 @@ def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         return text, envelope
     if body is not None:
         source = body[1:] if body.startswith("@") else "--body"
-        return _parse(read_option_value(body, code="invalid-message"), source), envelope
+        given = read_option_value(body, code="invalid-message")
+        hint = "For plain text use --text."
+        return parse_json(given, source, hint, code="invalid-message"), envelope
     fields, extra = read_arguments(pairs, None, {}, option="--body")
     if extra:
         # An argument such as `id=7` could mean 7 or "7". The body holds one interpretation. Send
@@ -229,14 +231,10 @@ def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
 
 def _read_bodies(file: str) -> list[Any]:
     """Parses a JSON Lines file, or stdin for "-". Raises InvalidInput (invalid-message)."""
-    try:
-        with click.open_file(file, "rb") as opened:
-            lines = [line.decode("utf-8-sig") for line in read_lines(opened)]
-    except (OSError, ValueError) as error:
-        raise invalid_message(f"{file} cannot be read: {error}.") from error
-    numbered = enumerate(lines, 1)
-    return [_parse(line, f"line {number}") for number, line in numbered if line.strip()]
-
-
-def _parse(text: str, source: str) -> Any:
-    return parse_json(text, source, "For plain text use --text.", code="invalid-message")
+    bodies = []
+    for number, line in read_json_lines(file, code="invalid-message"):
+        try:
+            bodies.append(parse_line(line))
+        except ValueError as error:
+            raise invalid_message(f"line {number}: {error}. Nothing was published.") from error
+    return bodies

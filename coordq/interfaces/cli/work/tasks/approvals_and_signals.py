@@ -29,7 +29,11 @@ _answer_options = option_group(
     ),
     option("--note TEXT", "A comment for the handler.", default=""),
     option("--key NAME", "Only this approval; NAME#2 is the second of that name.", default=""),
-    option("--request ID", "Only the request that `coordq task approvals` showed.", default=""),
+    option(
+        "--request ID",
+        "The request from `coordq task approvals`. A second approval needs it.",
+        default="",
+    ),
 )
 
 
@@ -91,11 +95,11 @@ def _print_answer(cli: GlobalOptions, task_id: str, node: str, answer: str, by: 
 @click.argument("value", required=False)
 @option(
     "--ttl",
-    "How long to keep the signal for tasks that start waiting later. Each task receives it once.",
+    "How long to keep the signal for all tasks that wait later. By default, a signal that wakes "
+    "nobody is kept for a day, for the tasks that already exist.",
     type=DURATION,
-    default=0,
 )
-def signal_command(cli: GlobalOptions, *, name: str, value: str | None, ttl: float) -> None:
+def signal_command(cli: GlobalOptions, *, name: str, value: str | None, ttl: float | None) -> None:
     """Send a signal, which wakes the tasks that wait for it.
 
     NAME is the name of the signal. VALUE is passed to the tasks: JSON such as 3, true or
@@ -104,7 +108,7 @@ def signal_command(cli: GlobalOptions, *, name: str, value: str | None, ttl: flo
     """
     resumed = cli.client.tasks.signal(name, None if value is None else parse_value(value), ttl=ttl)
     note_number_as_text(cli, value)
-    if not (resumed or ttl):
-        cli.print_note("coordq: no task waits for this signal: it is dropped. --ttl keeps it.")
     kept = f"; the signal is kept for {format_duration(round(ttl * 1000))}" if ttl else ""
+    if ttl is None and not resumed:
+        kept = "; the signal is kept for a day, for the tasks that already exist"
     cli.print({"name": name, "resumed": resumed}, f"{pluralize(resumed, 'task')} resumed{kept}")

@@ -1,31 +1,26 @@
 """Enqueues a file of tasks, after checking every line of it.
 
-The file is streamed twice, first to validate and then to enqueue, so it need not fit in memory.
-Stdin cannot be read twice, so it is first copied to a temporary file.
+The valid lines are copied to a temporary file while they are checked, and are then enqueued from
+there. So the input need not fit in memory, and may be a pipe.
 """
 
 from __future__ import annotations
 
-import json
-import re
-import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base.clock import monotonic
 from coordq.base.durations import format_duration
-from coordq.base.file_reader import read_lines
-from coordq.base.json_fields import read_json
+from coordq.base.json_lines import parse_line
 from coordq.base.wording import pluralize
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import read_json_lines
 from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.task_options import apply_quorum, from_file
 from coordq.interfaces.cli.views.table import print_text
@@ -43,8 +38,6 @@ SHOWN_MAX: Final = 20
 """The maximum number of invalid lines to print."""
 IN_MEMORY_MAX: Final = 16 * 1024 * 1024
 _KEYS: Final = {"name", "args", "options"}
-_ARRAY_START: Final = re.compile(rb"\s*\[\s*(\{|$)")
-"""Matches the first line of a JSON array of objects: `[{...`, or `[` alone."""
 
 
 @dataclass(slots=True)
@@ -74,24 +67,19 @@ class LineParser:
     declared: CatalogCache
     catalog: CatalogAPI
 
-    def parse(self, line: bytes) -> tuple[str, Any, dict[str, Any]]:
+    def parse(self, line: str) -> tuple[str, Any, dict[str, Any]]:
         """Parses a line into (name, args, options). Raises InvalidInput or click.BadParameter."""
         try:
-            value = read_json(line)
-        # Report only the column. Each line is parsed separately, so the error's line number is
-        # always 1.
-        except json.JSONDecodeError as error:
-            column = error.pos + 1
-            raise InvalidArguments(f"it is not JSON at column {column}: {error.msg}") from error
+            value = parse_line(line)
         except ValueError as error:
-            raise InvalidArguments(f"it is not JSON: {error}") from error
+            raise InvalidArguments(str(error)) from error
         if not isinstance(value, dict):
             raise InvalidArguments("it is not a JSON object")
         name, args, options = self._parts(value)
         name, options = apply_quorum(name, options)
         return name, args, options
 
-    def check(self, line: bytes) -> str:
+    def check(self, line: str) -> str:
         """Checks a line, and returns its task's name. Raises InvalidInput or click.BadParameter."""
         name, args, options = self.parse(line)
         self.builder.build(name, args, self.declared.resolve(name, options))
@@ -126,7 +114,7 @@ def enqueue_file(
     from coordq.work.tasks.catalog._sync.cache import CatalogCache
     from coordq.work.tasks.task_builder import TaskBuilder
 
-    with _open(path) as file:
+    with tempfile.SpooledTemporaryFile(IN_MEMORY_MAX, "w+", encoding="utf-8") as valid_lines:
         client = cli.client
         builder = TaskBuilder(client.engine.shards)
         declared = CatalogCache(client.engine)
@@ -137,65 +125,30 @@ def enqueue_file(
         # placeholder such as "{customer}", which only a line's arguments can fill.
         with suppress(InvalidArguments):
             builder.build(example, {}, declared.resolve(example, common))
-        checked = _check(file, parser)
+        checked = CheckedFile()
+        for number, line in read_json_lines(path):
+            try:
+                checked.names.add(parser.check(line))
+            except (InvalidInput, click.BadParameter) as error:
+                checked.invalid[number] = str(error)
+            else:
+                checked.valid += 1
+                valid_lines.write(f"{number} {line}\n")
         _report_invalid(checked, cli=cli, skip_invalid=skip_invalid)
         note_unknown_names(cli, checked.names)
-        file.seek(0)
+        valid_lines.seek(0)
         start = monotonic()
-        created = _send(client, file, parser, checked)
-    _print_summary(cli, checked, created, monotonic() - start)
-
-
-@contextmanager
-def _open(path: str) -> Iterator[IO[bytes]]:
-    if path == "-":
-        with tempfile.SpooledTemporaryFile(IN_MEMORY_MAX) as copy:
-            for line in _lines(sys.stdin.buffer):
-                copy.write(line)
-            copy.seek(0)
-            yield copy
-        return
-    try:
-        file = Path(path).open("rb")  # noqa: SIM115 - closed below
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-        raise InvalidInput(f"Cannot read {path!r}: {reason}.", file=path) from error
-    with file:
-        if not file.seekable():
-            raise InvalidInput(f"{path} cannot be read twice: pipe it in and use --file -.")
-        yield file
-
-
-def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
-    checked = CheckedFile()
-    for number, line in _numbered(file):
-        # Reject a file that contains a JSON array instead of JSON Lines. In such a file, every item
-        # but the last ends with a comma and is an invalid line. With --skip-invalid, only the last
-        # item would then be enqueued.
-        if number == 1 and _ARRAY_START.match(line):
-            raise InvalidInput(
-                "The file is a JSON array, but --file takes one object on each line. "
-                "Convert it with: jq -c '.[]' FILE"
-            )
-        try:
-            checked.names.add(parser.check(line))
-        except (InvalidInput, click.BadParameter) as error:
-            checked.invalid[number] = str(error)
-        else:
-            checked.valid += 1
-    return checked
-
-
-def _lines(file: IO[bytes]) -> Iterator[bytes]:
-    try:
-        yield from read_lines(file)
-    except ValueError as error:
-        raise InvalidInput(f"--file: {error}. Write one task on each line.") from error
-
-
-def _numbered(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Returns the lines that are not blank, with their numbers."""
-    return ((number, line) for number, line in enumerate(_lines(file), 1) if line.strip())
+        created = _send(client, valid_lines, parser)
+    duration_s = monotonic() - start
+    existing = checked.valid - created
+    text = f"enqueued {pluralize(created, 'task')} in {format_duration(duration_s * 1000)}"
+    if duration_s:
+        text += f" ({format_number(checked.valid / duration_s)}/s)"
+    if existing:
+        text += f", {format_number(existing)} existed already"
+    if checked.invalid:
+        text += f", skipped {pluralize(len(checked.invalid), 'invalid line')}"
+    cli.print({"enqueued": created, "existing": existing, "invalid": checked.errors()}, text)
 
 
 def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: bool) -> None:
@@ -206,22 +159,23 @@ def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: b
         cli.print_note(f"line {number}: {message}")
     if invalid > SHOWN_MAX:
         cli.print_note(f"... and {format_number(invalid - SHOWN_MAX)} more")
-    if not skip_invalid:
+    if not skip_invalid or not checked.valid:
         lines = pluralize(checked.valid + invalid, "line")
         verb = "is" if invalid == 1 else "are"
+        skipping = ", or skip such lines with --skip-invalid" if checked.valid else ""
         raise InvalidInput(
             f"{format_number(invalid)} of {lines} {verb} invalid; nothing was enqueued. "
-            "Correct the file, or skip such lines with --skip-invalid.",
+            f"Correct the file{skipping}.",
             invalid=checked.errors(),
         )
 
 
-def _send(client: Client, file: IO[bytes], parser: LineParser, checked: CheckedFile) -> int:
+def _send(client: Client, valid_lines: IO[str], parser: LineParser) -> int:
     """Enqueue the valid lines. Returns how many tasks were new."""
-    valid = ((number, line) for number, line in _numbered(file) if number not in checked.invalid)
+    valid = (line.split(" ", 1) for line in valid_lines)
     sent = 0
     created = 0
-    last_line = 0
+    last_line = "0"
     try:
         for batch in chunks(valid, BATCH_SIZE):
             handles = client.tasks.enqueue_many([parser.parse(line) for _, line in batch])
@@ -233,17 +187,3 @@ def _send(client: Client, file: IO[bytes], parser: LineParser, checked: CheckedF
         print_text(f"coordq: enqueued {progress}, before this error:", err=True)
         raise
     return created
-
-
-def _print_summary(
-    cli: GlobalOptions, checked: CheckedFile, created: int, duration_s: float
-) -> None:
-    existing = checked.valid - created
-    text = f"enqueued {pluralize(created, 'task')} in {format_duration(duration_s * 1000)}"
-    if duration_s:
-        text += f" ({format_number(checked.valid / duration_s)}/s)"
-    if existing:
-        text += f", {format_number(existing)} existed already"
-    if checked.invalid:
-        text += f", skipped {pluralize(len(checked.invalid), 'invalid line')}"
-    cli.print({"enqueued": created, "existing": existing, "invalid": checked.errors()}, text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -26,22 +26,15 @@ from coordq.interfaces.cli.shared_options import (
 )
 from coordq.interfaces.cli.views.previews import preview_lines
 from coordq.interfaces.cli.views.table import print_json, print_text
-from coordq.interfaces.cli.work.tasks.list_show import (
-    filter_options,
-    read_filters,
-    state_option,
-    until_now,
-)
-from coordq.interfaces.task_history import count_unfinished
+from coordq.interfaces.cli.work.tasks.list_show import filter_options, read_filters, state_option
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.work.tasks.resume.model import ResumePreview
-    from coordq.work.tasks.rewind.model import RewindPreview
+    from coordq.work.journal.resume.model import ResumePreview
+    from coordq.work.journal.rewind.model import RewindPreview
 
 Outcome = tuple[str, dict[str, Any]]
 """The result for one task, as text and as JSON."""
-Preview = TypeVar("Preview", "ResumePreview", "RewindPreview")
 SKIPPED: Final = frozenset({NotFound.exit_code, Refused.exit_code})
 """Exit codes of errors that affect only one task. A command reports them and continues."""
 
@@ -67,17 +60,17 @@ def cancel_command(
     """Cancel tasks; running ones are interrupted.
 
     The tasks that they have spawned are cancelled too, unless they are detached. Instead of ids,
-    you can give filters.
+    you can give filters. They select the tasks that match before the command asks you.
     """
     ask = partial(confirm_count, cli, "Cancel", "task", dry_run=dry_run)
     filters = read_filters(cli, options)
     if bool(ids) == bool(filters):
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
-        filters = filters if yes else until_now(cli, filters)
-        total, exact = count_unfinished(cli.client, **filters)
-        ask(total, exact=exact, yes=yes)
-        cancelled = cli.client.tasks.cancel_many(reason=reason, force=force, **filters)
+        tasks = cli.client.tasks
+        selected = tasks.unfinished_ids(**filters)
+        ask(len(selected), yes=yes)
+        cancelled = tasks.cancel_many(*selected, reason=reason, force=force) if selected else 0
         cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
         return
     ask(len(set(ids)), yes=yes or len(set(ids)) == 1)
@@ -238,7 +231,7 @@ def _held_ids(client: Client, name: str) -> list[str]:
     return ids
 
 
-def _preview_and_apply(
+def _preview_and_apply[Preview: (ResumePreview, RewindPreview)](
     cli: GlobalOptions,
     verb: str,
     ids: Sequence[str],

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import click
 
 from coordq.base.wording import pluralize
@@ -13,7 +15,7 @@ from coordq.interfaces.cli.work.check_replay import journal_command
 from coordq.interfaces.cli.work.claims import beat_command, claim_command, finish_command
 from coordq.interfaces.cli.work.tasks.approvals_and_signals import approvals_command
 from coordq.interfaces.cli.work.tasks.events import events_command
-from coordq.interfaces.cli.work.tasks.list_show import logs_command
+from coordq.interfaces.cli.work.tasks.list_show import logs_command, read_filters
 from coordq.interfaces.cli.work.tasks.progress import progress_command
 
 task_command = CLIGroup(
@@ -62,6 +64,10 @@ def purge_results_command(
     --name, ended flows are deleted too, except failed ones that have a dead letter.
     """
     which = "the matching" if queue or name or older_than else "all"
+    age = {"older_than": timedelta(seconds=older_than)}
+    until = None if yes else read_filters(cli, age)["until"]
     confirm(f"Delete {which} results? This cannot be undone.", yes=yes)
-    deleted = cli.client.tasks.purge_results(queue=queue, name=name, older_than=older_than)
+    deleted = cli.client.tasks.purge_results(
+        queue=queue, name=name, older_than=older_than, until=until
+    )
     cli.print({"deleted": deleted}, f"deleted {pluralize(deleted, 'task')}")

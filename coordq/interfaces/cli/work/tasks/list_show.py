@@ -48,15 +48,15 @@ from coordq.interfaces.task_history import (
 )
 from coordq.interfaces.text_format import format_time, json_text, value_text
 from coordq.work.tasks.history.model import summary_as_task
-from coordq.work.tasks.journal.model import step_name
+from coordq.work.tasks.model import step_name
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.journal.model import StepRecord
+    from coordq.work.journal.resume.model import ResumeRecord
     from coordq.work.tasks.history.model import TaskSummary
-    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
-    from coordq.work.tasks.resume.model import ResumeRecord
 
 STATES: Final = (*UNFINISHED, "retrying", "held", "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
@@ -118,28 +118,18 @@ def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
 
     A duration such as 5m becomes the Unix time 5 minutes ago, according to the Redis clock.
     """
-    from coordq.engine.schema import read_time
-
     if empty := [name for name, value in options.items() if value == "" and name != "cursor"]:
         raise click.UsageError(f"--{empty[0]} is empty. Give a value, or leave the option out.")
     filters = {name: value for name, value in options.items() if value not in {None, ""}}
     for name, value in filters.items():
         if isinstance(value, timedelta):
-            now_ms = read_time(cli.client.engine.execute(0, "TIME"))
+            now_ms = cli.client.engine.now_ms()
             filters[name] = round(now_ms / 1000 - value.total_seconds(), 3)
         elif isinstance(value, datetime):
             filters[name] = value.timestamp()
     if "older_than" in filters:
         filters["until"] = min(filters.pop("older_than"), filters.get("until", math.inf))
     return filters
-
-
-def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
-    """Returns the filters with `until` set to the current time at the latest.
-
-    This keeps a command from affecting tasks that arrive while the user is confirming it.
-    """
-    return read_filters(cli, filters | {"older_than": timedelta()})
 
 
 def print_page(
@@ -181,7 +171,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
 def _print_task(cli: GlobalOptions, task: Task) -> None:
     from coordq.interfaces.masking import TaskMask
-    from coordq.work.tasks.journal._sync.api import describe_answers
+    from coordq.work.journal._sync.api import describe_answers
 
     task_id = task.id
     needs_reason = task.state in WAITING or task.held
@@ -230,7 +220,7 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
 def _print_journal(
     steps: list[StepRecord], answers: list[str], resumes: list[ResumeRecord]
 ) -> None:
-    from coordq.work.tasks.journal.timeline import list_steps
+    from coordq.work.journal.timeline import list_steps
 
     if rows := list_steps(steps):
         print_block("steps", "\n".join(line for row in rows for line in step_lines(row)))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -38,16 +37,13 @@ def progress_command(
 
     Each ID names a flow or a task. Without IDs, running flows and tasks are shown. Press q to quit.
     """
-    from coordq.interfaces.masking import mask_tasks
-
     if cli.json:
         flows, tasks = _find(cli.client, ids)
-        print_json({"flows": flows, "tasks": mask_tasks(cli.client, tasks)})
+        print_json({"flows": flows, "tasks": tasks})
         return
 
     def bars() -> list[Bar]:
         flows, tasks = _find(cli.client, ids)
-        tasks = mask_tasks(cli.client, tasks)
         return [bar for flow in flows for bar in flow_bars(flow)] + task_bars(tasks)
 
     if on_terminal() and not once:
@@ -61,10 +57,9 @@ def progress_command(
 
 
 def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], list[Task]]:
-    """Returns the flows and tasks to show. Raises TaskNotFound for an unknown ID."""
-    if not ids:
-        running = client.flows.list(state="running", limit=FLOWS_SHOWN)
-        return [client.flows.progress(flow.id) for flow in running], list(_single_tasks(client))
+    """Returns the flows and the masked tasks to show. Raises TaskNotFound for an unknown ID."""
+    from coordq.interfaces.masking import mask_tasks
+
     flows = []
     tasks = []
     for task_or_flow_id in ids:
@@ -73,13 +68,12 @@ def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], lis
         except FlowNotFound:
             with explaining_missing_task(client, task_or_flow_id, "show"):
                 tasks.append(client.tasks.get(task_or_flow_id, load_blobs=False))
-    return flows, tasks
-
-
-def _single_tasks(client: Client) -> Iterator[Task]:
-    """Yields the running tasks that do not belong to a flow."""
-    for task in client.tasks.list(state="running", limit=TASKS_SHOWN):
-        if not task.spec.flow:
-            # The task may have ended and been deleted since it was listed.
-            with suppress(TaskNotFound):
-                yield client.tasks.get(task.id, load_blobs=False)
+    if not ids:
+        running = client.flows.list(state="running", limit=FLOWS_SHOWN)
+        flows = [client.flows.progress(flow.id) for flow in running]
+        for task in client.tasks.list(state="running", limit=TASKS_SHOWN):
+            if not task.spec.flow:
+                # The task may have ended and been deleted since it was listed.
+                with suppress(TaskNotFound):
+                    tasks.append(client.tasks.get(task.id, load_blobs=False))
+    return flows, mask_tasks(client, tasks)

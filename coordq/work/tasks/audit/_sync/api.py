@@ -20,18 +20,17 @@ The leading supervisor runs the same audit in the background, at a throttled rat
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from coordq.engine import keys
-from coordq.engine._sync.scan import scan_pairs, scan_set
-from coordq.engine.call import PAGE, SMALL_PAGE, Call, chunks
-from coordq.engine.codes import LENGTH
+from coordq.engine._sync.scan import scan_pages, scan_pairs, scan_set
+from coordq.engine.call import PAGE, SMALL_PAGE, Call, as_text, chunks
+from coordq.engine.codes import FLOWS, LENGTH
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import AuditReport, ExpectedEntries, PagedCount, Suspect
 
-T = TypeVar("T")
 READY_MAX: Final = 100_000
 """The maximum number of ready tasks to buffer (about 12 MB) before checking the ready lists."""
 LIST_PAGE: Final = 1000
@@ -84,10 +83,10 @@ class Audit:
     def _command(self, *words: str | int) -> Any:
         return self._finish_call(self._engine.execute(self.shard, *words))
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         return self._finish_call(self._engine.run(call))
 
-    def _finish_call(self, pending: T) -> T:
+    def _finish_call[T](self, pending: T) -> T:
         reply = pending
         if self._after_call is not None:
             self._after_call(self.report)
@@ -112,7 +111,7 @@ class Audit:
         routes_key = keys.routes(self.root)
         routes = frozenset(scan_pairs(self._engine, self.shard, "ZSCAN", routes_key))
         ready: dict[str, str] = {}
-        for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
+        for names in scan_pages(self._command, "SCAN", match=f"{self.root}*"):
             page = calls.sort_keys(self.root, names)
             unlisted = [name for name in page.indexes.pop("queue", ()) if name not in queues]
             queues.update(unlisted)
@@ -174,15 +173,14 @@ class Audit:
         for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
             holders = self._command("MGET", *names)
-            holder_ids = [(holder or b"-").decode(errors="replace") for holder in holders]
+            holder_ids = [holder or "-" for holder in as_text(holders)]
             records = self._records(holder_ids)
             self._repair(calls.ended_holders(digests, records))
 
     def _check_listeners(self, name: str) -> None:
         """Checks that the tasks registered as a signal's waiters are really waiting for it."""
-        for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
-            waiters = [member.decode(errors="replace") for member in flat[::2]]
-            self._repair([("listening", f"{waiter} {name}") for waiter in waiters])
+        for flat in scan_pages(self._command, "ZSCAN", keys.signal_waiters(self.root, name)):
+            self._repair([("listening", f"{waiter} {name}") for waiter in flat[::2]])
 
     def _check_ready_lists(self, ready: dict[str, str]) -> None:
         """Finds ready tasks that are in no ready list.
@@ -218,10 +216,8 @@ class Audit:
         ):
             has_scores = kind != "cancel"
             scan = "ZSCAN" if has_scores else "SSCAN"
-            for flat in _scan(self._command, (scan, key)):
-                raw_members = flat[::2] if has_scores else flat
-                members = [member.decode(errors="replace") for member in raw_members]
-                for chunk in chunks(members):
+            for flat in scan_pages(self._command, scan, key):
+                for chunk in chunks(flat[::2] if has_scores else flat):
                     records = self._records([_id_in(kind, member) for member in chunk])
                     self._repair(calls.wrong_entries(kind, chunk, records))
 
@@ -280,11 +276,11 @@ class Audit:
         small: list[Suspect] = []
         for flow_id in flows:
             size = self._command("LLEN", keys.flow_ids(self.root, flow_id))
-            if size * SLOW_PAGE <= calls.COUNTED_MAX:
+            if size * SLOW_PAGE <= FLOWS.COUNTED_MAX:
                 small.append(("flow", flow_id))
                 continue
             self._repair([("flow", flow_id)])
-            if size > calls.COUNTED_MAX:
+            if size > FLOWS.COUNTED_MAX:
                 self._count_large_flow(flow_id)
         self._repair(small, size=SLOW_PAGE)
 
@@ -354,14 +350,6 @@ def _id_in(kind: str, member: str) -> str:
     return member[-LENGTH.ID :] if kind == "due" else member[: LENGTH.ID]
 
 
-def _scan(command: Command, scan: Sequence[str], *options: str) -> Iterator[list[bytes]]:
-    """Yields the pages of a scan: SCAN, or SSCAN or ZSCAN with a key."""
-    cursor = None
-    while cursor != b"0":
-        cursor, page = command(*scan, cursor or "0", *options, "COUNT", PAGE)
-        yield page
-
-
 Command = Callable[..., Any]
 RecordReader = Callable[[Sequence[str]], list[bytes | None]]
 EdgeReader = Callable[[str, Sequence[bytes]], None]
@@ -385,8 +373,8 @@ class DependencyAudit:
 
         Returns a `Suspect` for each of those tasks, so that the repair script checks it.
         """
-        propagating: list[bytes] = self._command("HKEYS", keys.edge_progress(self._root))
-        self._scan.notifying = {task_id.decode(errors="replace") for task_id in propagating}
+        propagating = self._command("HKEYS", keys.edge_progress(self._root))
+        self._scan.notifying = set(as_text(propagating))
         return [("ripple", task_id) for task_id in sorted(self._scan.notifying)]
 
     def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
@@ -433,7 +421,7 @@ class DependencyAudit:
 
     def _read_all(self, predecessors: calls.DependencyEdges) -> None:
         """Reads all dependencies of the shard."""
-        for names in _scan(self._command, ("SCAN",), "MATCH", f"{self._root}*"):
+        for names in scan_pages(self._command, "SCAN", match=f"{self._root}*"):
             page = calls.sort_keys(self._root, names)
             for ids in chunks(page.tasks):
                 records = self._records(ids)

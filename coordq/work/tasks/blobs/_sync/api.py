@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from coordq.base import features
@@ -21,26 +21,21 @@ from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine import dry_run, keys
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import Call, as_text, chunks
 from coordq.engine.codes import STATE
 from coordq.engine.sync_concurrency import run_in_thread, sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
-from coordq.work.tasks.blobs.model import (
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.model import Task, task_not_found
+from coordq.work.tasks.record import LARGE_OUTCOME_MARK, split_record, state_letter, with_outcome
+from coordq.work.values.blob_reference import (
     INLINE_MAX,
     MARK,
     NAME,
     VALUE_MAX,
     BlobReference,
     write_reference,
-)
-from coordq.work.tasks.calls.queries import by_shard
-from coordq.work.tasks.model import Task, task_not_found
-from coordq.work.tasks.record import (
-    LARGE_OUTCOME_MARK,
-    split_record,
-    state_letter,
-    with_outcome,
 )
 
 if TYPE_CHECKING:
@@ -49,7 +44,6 @@ if TYPE_CHECKING:
     from coordq.work.tasks.blobs.stores import FolderStore, S3Store
     from coordq.work.tasks.calls.enqueue import TaskRequest
 
-T = TypeVar("T")
 HOLD_S: Final = 3600
 """How long a new blob is protected from deletion while its task is being created."""
 SWEEP_PAGE: Final = 100
@@ -190,7 +184,7 @@ def _read_outcomes(engine: Engine, ids: Sequence[str]) -> Any:
     return engine.execute(shard, "MGET", *names)
 
 
-def run_resolver(
+def run_resolver[T](
     engine: Engine, resolver: Generator[Collection[str], Any, T], *, patient: bool = True
 ) -> T:
     """Drives a generator from `tasks/resolve_inputs.py`, sending it the records it requests.
@@ -229,9 +223,9 @@ def sweep(engine: Engine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:
 
     Raises BlobStoreUnavailable; those blobs are tried again later.
     """
-    checked, names = engine.run(Call("blobs/sweep", shard, (limit,), tuple))
+    checked, names = engine.run(Call("blobs/sweep", shard, (limit,), tuple, raw=True))
     for name in names:
-        if NAME.fullmatch(text := name.decode(errors="replace")):
+        if NAME.fullmatch(text := as_text(name)):
             _delete(engine, f"{engine.namespace}/{text}")
         engine.run(Call("blobs/forget", shard, (name,), bool))
     return bool(checked == limit)
@@ -260,7 +254,7 @@ def _get(engine: Engine, reference: dict[str, Any], *, patient: bool) -> bytes:
     return _use_store(engine, get, patient=patient)
 
 
-def _use_store(
+def _use_store[T](
     engine: Engine, work: Callable[[FolderStore | S3Store], T], *, patient: bool = True
 ) -> T:
     """Calls `work` outside the event loop, retrying while the store is unavailable."""

@@ -13,7 +13,6 @@ from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidArguments, Refused
-from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.catalog import calls
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
@@ -24,8 +23,9 @@ from coordq.work.tasks.catalog.model import (
     unknown_task,
 )
 from coordq.work.tasks.catalog.validation import ArgumentValidator
-from coordq.work.tasks.values.payload import dump_args
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.blob_reference import VALUE_MAX
+from coordq.work.values.payload import dump_args
+from coordq.work.values.secret_arguments import names_in_headers
 
 SCHEMAS_CACHED: Final = 2048
 

@@ -14,7 +14,6 @@ from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import SMALL_PAGE
-from coordq.engine.schema import read_time
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.dead_letters import calls
@@ -58,6 +57,14 @@ class DeadLettersAPI(APIBase):
     def count(self, **filters: Unpack[DeadLetterFilters]) -> int:
         """Returns the exact number of dead letters that match the filters of `list`."""
         return len(TaskSearch(self._engine, select_dead_letters(**filters)).rows())
+
+    def ids(self, **filters: Unpack[DeadLetterFilters]) -> builtins.list[str]:
+        """Returns the IDs of the dead letters that match the filters of `list`, oldest first.
+
+        Pass them to `requeue` or `purge` once a person has confirmed their number.
+        """
+        rows = TaskSearch(self._engine, select_dead_letters(**filters)).rows()
+        return [row.id for row in sorted(rows, key=lambda row: row.since_ms)]
 
     def groups(self, **filters: Unpack[DeadLetterFilters]) -> builtins.list[ErrorGroup]:
         """Groups all dead letters that match the filters of `list` by error, largest group first.
@@ -129,7 +136,7 @@ class DeadLettersAPI(APIBase):
         """
         wanted = select_dead_letters(**filters)
         if age_ms := int(to_seconds("older_than", older_than) * 1000):
-            now_ms = read_time(self._engine.execute(0, "TIME"))
+            now_ms = self._engine.now_ms()
             wanted = replace(wanted, until_ms=min(wanted.until_ms, now_ms - age_ms + 1))
         chosen = self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0

@@ -7,14 +7,13 @@ from collections.abc import Iterator
 
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, PAGE, Argument
-from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.events.model import Event, read_entry
 
 
 def read_events(engine: Engine, after: str, *, follow: bool) -> Iterator[Event]:
     """Yields the events of all shards after a position, and with `follow` waits for more."""
-    start = str(read_time(engine.execute(0, "TIME"))) if after == "$" else after
+    start = str(engine.now_ms()) if after == "$" else after
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:

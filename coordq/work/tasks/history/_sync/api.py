@@ -14,7 +14,6 @@ from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.call import Argument
-from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.errors import TaskNotFound
 from coordq.work.tasks.calls.queries import check_task_id
@@ -84,7 +83,7 @@ class HistoryAPI(APIBase):
             InvalidOption: The period is neither "hour" nor "day".
         """
         check_choice("period", period, RESOLUTIONS)
-        now_ms = read_time(self._engine.execute(0, "TIME"))
+        now_ms = self._engine.now_ms()
         last_day = self._read_counters("day", now_ms)
         rows = last_day if period == "day" else self._read_counters(period, now_ms)
         return summarize(rows, last_day, self.deploys())
@@ -108,13 +107,12 @@ class HistoryAPI(APIBase):
         A deploy is recorded when a worker starts with a different release than its agents last ran.
         """
         key = keys.deploys(keys.root(self._namespace, 0))
-        entries = self._engine.execute(0, "LRANGE", key, 0, -1)
+        entries = self._engine.execute_text(0, "LRANGE", key, 0, -1)
         return read_each("deploy", read_deploy, ([entry] for entry in reversed(entries)))
 
     def info(self) -> HistoryInfo:
         """Returns how many tasks the history has, how far back it reaches, and its bounds."""
-        shards = [self._engine.run(calls.get_info(shard)) for shard in range(self._shards)]
-        return calls.merge_infos(shards)
+        return calls.merge_infos(self._engine.run_on_shards(calls.get_info))
 
     def set(
         self,

@@ -4,16 +4,22 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Sequence
 from typing import Final
 
 from coordq.base.durations import Duration
+from coordq.base.ids import Id, as_id
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine.schema import read_time
-from coordq.errors import NotFound
+from coordq.engine.call import SMALL_PAGE
+from coordq.engine.codes import BLOB, END_NOTICE
+from coordq.errors import NotFound, RedisFull
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.listing._sync.search import TaskSearch
+from coordq.work.tasks.listing.model import select
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
@@ -50,7 +56,7 @@ class QueuesAPI(APIBase):
         InvalidOption unless `minutes` is from 1 to 1440.
         """
         whole("minutes", minutes, 1, MINUTES_MAX)
-        end = read_time(self._engine.execute(0, "TIME")) // 60_000 + 1
+        end = self._engine.now_ms() // 60_000 + 1
         hours = range((end - minutes) // 60, (end - 1) // 60 + 1)
         stored_hours = []  # One list of hourly counters for each shard.
         for shard in range(self._shards):
@@ -70,10 +76,9 @@ class QueuesAPI(APIBase):
 
         Raises InvalidOption, InvalidInput (invalid-name).
         """
-        parts = []
-        for shard in range(self._shards):
-            call = calls.set_queue_options(shard, name, shards=self._shards, **options)
-            parts.append(self._engine.run(call))
+        parts = self._engine.run_on_shards(
+            calls.set_queue_options, name, shards=self._shards, **options
+        )
         return calls.merge_queues(parts)
 
     def resume(self, name: str) -> Queue:
@@ -115,31 +120,55 @@ class QueuesAPI(APIBase):
             fair=fair,
         )
 
-    def purge(self, name: str) -> int:
-        """Cancels all ready and scheduled tasks of a queue. Returns how many were cancelled.
+    def backlog_ids(self, name: str) -> builtins.list[str]:
+        """Returns the IDs of a queue's ready and scheduled tasks, for `purge`. Raises NotFound."""
+        queue = self.get(name)
+        ids = []
+        # Scheduled tasks come first, since they may become ready during the search.
+        for state in ("scheduled", "ready") if queue.scheduled else ("ready",):
+            ids += TaskSearch(self._engine, select(state, queue=name)).ids()
+        # The search finds the newest first, but a purge shortens each ready list from its head.
+        return builtins.list(dict.fromkeys(reversed(ids)))
+
+    def purge(self, name: str, ids: Sequence[Id] | None = None) -> int:
+        """Cancels the tasks that are ready or scheduled in a queue now. Returns how many.
 
         Their arguments are deleted, so they cannot be retried. While Redis is nearly full, the
-        records of small tasks are deleted too.
+        records of small tasks are deleted too. A task that starts meanwhile is interrupted.
+
+        Args:
+            name: The queue.
+            ids: Cancels these tasks instead, which an earlier `backlog_ids` has returned.
 
         Raises:
             RedisFull: The purge stopped early, because Redis has no memory left to queue the
                 `on_end` hooks of the cancelled tasks.
         """
-        self.get(name)
+        chosen = self.backlog_ids(name) if ids is None else builtins.list(map(as_id, ids))
         total = 0
-        for shard in range(self._shards):
-            total += self._engine.run(calls.purge_queue(shard, name))
+        last = calls.PurgedPage(0)
+        for page in by_shard(chosen, SMALL_PAGE):
+            if last.must_stop:
+                raise RedisFull(
+                    f"Only a part of queue {name!r} was purged: Redis is full, and cancelled tasks "
+                    "take more memory until their on_end hooks have run. Let workers empty the "
+                    f"queue {END_NOTICE.QUEUE}, and purge again."
+                )
+            last = self._engine.run(calls.purge_queue(name, page, last))
+            total += last.cancelled
         return total
 
     def blob_retention(self) -> float:
         """Returns how many seconds large values stay in the blob store after a task is deleted.
 
-        Keeping them allows a restored backup of Redis to find the values that it refers to.
+        Keeping them allows a restored backup of Redis to find the values that it refers to. The
+        default is eight days.
         """
         retentions_ms = []
         for shard in range(self._shards):
             key = keys.blob_retention(keys.root(self._namespace, shard))
-            retentions_ms.append(count_or_zero(self._engine.execute(shard, "GET", key)))
+            stored = self._engine.execute(shard, "GET", key)
+            retentions_ms.append(BLOB.RETENTION_MS if stored is None else count_or_zero(stored))
         # Report the shortest retention. All shards have the same value, unless `set_blob_retention`
         # was interrupted.
         return min(retentions_ms) / 1000
@@ -158,5 +187,4 @@ class QueuesAPI(APIBase):
             InvalidOption: The time is not valid (`invalid-time`).
         """
         retention_ms = round(to_seconds("retention", retention) * 1000)
-        for shard in range(self._shards):
-            self._engine.run(calls.set_blob_retention(shard, retention_ms))
+        self._engine.run_on_shards(calls.set_blob_retention, retention_ms)

@@ -13,21 +13,20 @@ from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs, scan_set
 from coordq.engine.call import chunks
-from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue
 from coordq.work.tasks.queues.worker_info import WorkerView, read_worker
 
 PAGE: Final = 100
-_Row = tuple[str, list[bytes], int, bytes]
+_Row = tuple[str, list[str], int, str]
 
 
 def read_stats(engine: Engine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
     queues = read_queues(engine)
     workers = read_workers(engine)
-    counts = [engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
+    counts = engine.run_on_shards(calls.count_tasks)
     running, due, dead_letters, ended, held = map(sum, zip(*counts, strict=True))
     return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers), held)
 
@@ -74,7 +73,7 @@ def read_workers(engine: Engine) -> list[WorkerView]:
     """Reads the live workers, sorted by name. Shard 0 has the entries of all workers."""
     root = keys.root(engine.namespace, 0)
     beats = scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
-    now_ms = read_time(engine.execute(0, "TIME")) if beats else 0
+    now_ms = engine.now_ms() if beats else 0
     workers: list[WorkerView] = []
     # Pages are small because each worker's info lists all of its queues and tasks.
     for names in chunks(sorted(beats), 20):

@@ -39,6 +39,13 @@ def new_cycle_detector(engine: Engine, kind: str = "") -> CycleDetector | None:
     return CycleDetector(engine, kind)
 
 
+def waiting_tenant() -> str:
+    """Returns the tenant on whose limit a blocking wait of the caller could deadlock, or ""."""
+    # Only waits inside `allow_blocking_waits` can. That block sets `task_namespace` to "". Outside
+    # it, a handler may wait only for tasks in another namespace, which has separate limits.
+    return current_tenant() if task_namespace.get() == "" else ""
+
+
 def check_may_block(engine: Engine, noun: str, subject: str) -> None:
     """Raises CoordqError (blocking-wait) unless the caller may block on a task or flow.
 
@@ -47,7 +54,7 @@ def check_may_block(engine: Engine, noun: str, subject: str) -> None:
         subject: The ID of the task or flow.
     """
     refuse_wait_in_task(engine.namespace, noun, subject)
-    tenant = current_tenant()
+    tenant = waiting_tenant()
     if tenant and noun == "task":
         shard = shard_of(subject)
         key = keys.task(keys.root(engine.namespace, shard), subject)
@@ -62,11 +69,7 @@ def check_tenant_permit(engine: Engine, awaited: str, tenant: str) -> None:
     That can happen if the running task also belongs to `tenant`, and the tenant has a concurrency
     limit. The running task then holds a permit that the awaited work may need.
     """
-    # Only waits inside `allow_blocking_waits` need this check. That block sets `task_namespace` to
-    # "". Outside it, a handler may wait only for tasks in another namespace, which has separate
-    # limits, so the wait cannot deadlock on this tenant's limit.
-    is_allowed_by_user = task_namespace.get() == ""
-    if not tenant or tenant != current_tenant() or not is_allowed_by_user:
+    if not tenant or tenant != waiting_tenant():
         return
     # Listeners may wait, because they do not count against the tenant's concurrency limit.
     if current_message():

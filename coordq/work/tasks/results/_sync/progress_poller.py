@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from coordq.base import inline
@@ -23,14 +23,13 @@ from coordq.engine.sync_concurrency import Lock, lock_scope, sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, NotFound
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import CompletionKind
+from coordq.work.values.blob_reference import BlobReference
 
-T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
 """The shortest pause between polls. Workers do not send progress more often than this."""
 PAUSE_MAX_S: Final = 5.0
@@ -39,7 +38,7 @@ PAUSE_FACTOR: Final = 4
 TASKS_PER_CALL: Final = 100
 
 
-class Poll(Generic[T]):
+class Poll[T]:
     """One poll: the IDs to read together, and their snapshots once the poll has run."""
 
     def __init__(self) -> None:
@@ -48,7 +47,7 @@ class Poll(Generic[T]):
         self.snapshots: dict[str, T | CoordqError] | None = None
 
 
-class PollSequence(Generic[T]):
+class PollSequence[T]:
     """A series of polls that never overlap, and so use only one connection at a time."""
 
     def __init__(self) -> None:
@@ -57,7 +56,7 @@ class PollSequence(Generic[T]):
         self.next_at = 0.0
 
 
-class ProgressPoller(APIBase, Generic[T]):
+class ProgressPoller[T](APIBase):
     """Base class for following a client's tasks or flows with shared polls."""
 
     def __init__(self, engine: Engine, completion: CompletionKind[Any]) -> None:

@@ -19,6 +19,7 @@ from coordq.base.handler_state import waiting
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.engine.codes import TASKS
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue_many
 from coordq.work.tasks.shards.calls import (
@@ -41,8 +42,6 @@ The producer blocks on one shard, and is not notified when room frees up on anot
 """
 RETRY_S: Final = 0.01
 HOPS_MAX: Final = 4
-PAGE: Final = 50
-"""The number of outbox entries per page. Must match shards/read_outbox."""
 _log = logging.getLogger("coordq.worker")
 
 
@@ -229,6 +228,6 @@ def flush_outbox(engine: Engine, source: int, target: int, *, until_empty: bool 
         for problem in problems:
             _log.error("skipped an outbox entry of shard %d for %d: %s", source, target, problem)
         amount += len(entries)
-        is_last = len(entries) < PAGE and not until_empty
+        is_last = len(entries) < TASKS.OUTBOX_PAGE and not until_empty
         entries = engine.run(read_outbox(source, target, applied=applied))
     return amount

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import builtins
+from itertools import chain
 
 from coordq.base.names import check_name
 from coordq.engine._sync.api_base import APIBase
@@ -24,10 +25,8 @@ class TenantsAPI(APIBase):
         return self._read_tenants()
 
     def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
-        parts: list[TenantView] = []
-        for shard in range(self._shards):
-            parts += self._engine.run(calls.list_tenants(shard, name=name, scheduled=True))
-        return calls.merge_tenants(parts)
+        parts = self._engine.run_on_shards(calls.list_tenants, name=name, scheduled=True)
+        return calls.merge_tenants(chain(*parts))
 
     def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
@@ -45,8 +44,7 @@ class TenantsAPI(APIBase):
             InvalidInput: A value is not valid (`invalid-limit`, `invalid-name`).
         """
         weight = calls.check_weight(weight)
-        for shard in range(self._shards):
-            self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
+        self._engine.run_on_shards(calls.set_tenant_weight, name, weight, queue=queue)
         return self.get(name)
 
     def delete(self, name: str, *, queue: str = "") -> None:
@@ -58,13 +56,11 @@ class TenantsAPI(APIBase):
         Raises:
             NotFound: There is no such tenant (`tenant-not-found`).
         """
-        known = False
-        for shard in range(self._shards):
-            known |= self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
-        if not known and queue:
+        deleted = self._engine.run_on_shards(calls.set_tenant_weight, name, None, queue=queue)
+        if not any(deleted) and queue:
             problem = f"Tenant {name!r} has no weight of its own at queue {queue!r}"
             raise _not_found(problem, tenant=name, queue=queue)
-        if not known:
+        if not any(deleted):
             raise _unknown(name)
 
 

@@ -2,7 +2,7 @@
 
 All runs in a child process share one backend, which uses the worker's engine on the event loop.
 Sync handlers submit their calls to the loop and block. The callers are in
-`coordq/work/handlers/replay`. In this module, a parameter named `child` is a spawned task.
+`coordq/work/replay`. In this module, a parameter named `child` is a spawned task.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from pydantic_core import to_json
 
@@ -37,30 +37,30 @@ from coordq.errors import (
     TaskCancelled,
     TaskNotFound,
 )
-from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
-from coordq.work.handlers.replay.errors.final_errors import mark_final
-from coordq.work.handlers.spawn import (
+from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.journal import calls as journal
+from coordq.work.journal.model import Entry, WriteLabel, WritesLost
+from coordq.work.journal.output.calls import ChunkWrite
+from coordq.work.journal.output.model import Chunk
+from coordq.work.journal.output.sender import ChunkSender
+from coordq.work.replay.context_protocols import SpawnRequest, SpawnWrite
+from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.spawn_calls import (
     announce_spawn,
     as_spawn,
     keep_tasks,
     spawn_digest,
     spawn_many,
 )
-from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.calls import held, task_data
+from coordq.work.tasks.calls import held
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.journal import calls as journal
-from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK
 from coordq.work.tasks.options.model import with_tenant, without_shedding
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.output.calls import ChunkWrite
-from coordq.work.tasks.output.model import Chunk
-from coordq.work.tasks.output.sender import ChunkSender
 from coordq.work.tasks.resolve_inputs import resolve_outcomes
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
@@ -76,7 +76,6 @@ if TYPE_CHECKING:
     from coordq.work.worker.child.backend.step_permits import StepPermits
     from coordq.work.worker.child.running.executor import Executor
 
-T = TypeVar("T")
 GrownEdge = tuple[str, "Edge"]
 """A dependency added to a running flow: the waiting task's ID, and the edge to its parent."""
 SPAWNED_TTL_S: Final = 86_400
@@ -107,8 +106,8 @@ class ContextBackend:
 
     def __init__(self, engine: Callable[[], AsyncEngine], executor: Executor) -> None:
         self.note_journal_read: Callable[[], None] = lambda: executor.on_journal_read()  # noqa: PLW0108 - it is set later
-        self.extend_timeout = executor.extend_timeout
-        self.seconds_left = executor.seconds_left
+        self.extend_timeout = executor.timeouts.extend
+        self.seconds_left = executor.timeouts.seconds_left
         self.may_cache = executor.may_cache
         self.wait_in_cache = executor.wait_in_cache
         self.run_in_thread = executor.threads.call
@@ -140,7 +139,7 @@ class ContextBackend:
 
         return StepPermits(self._send, self.spending.record, self._executor.count_exclusive_step)
 
-    def _send(self, call: Call[T]) -> Coroutine[Any, Any, T]:
+    def _send[T](self, call: Call[T]) -> Coroutine[Any, Any, T]:
         return _retry_outages(self._engine.run, call)
 
     async def close(self, timeout_s: float) -> None:
@@ -174,7 +173,7 @@ class ContextBackend:
         self, claim: Claim, label: WriteLabel, body: bytes, entries: int | None, /
     ) -> None:
         """Saves the task's checkpoint. Stops the run if its claim is lost."""
-        make_call = partial(task_data.checkpoint, claim.key, body, entries=entries)
+        make_call = partial(journal.checkpoint, claim.key, body, entries=entries)
         if not await self._write(claim, label, make_call):
             await self._lost(claim)
 
@@ -200,7 +199,7 @@ class ContextBackend:
         """Waits while Redis is known to have no room for more output chunks."""
         await self._chunk_sender.check_room(claim.id)
 
-    async def _write(
+    async def _write[T](
         self, claim: Claim, label: WriteLabel, make_call: Callable[[WriteLabel], Call[T]]
     ) -> T:
         async def send(label_with_spending: WriteLabel) -> T:
@@ -208,7 +207,7 @@ class ContextBackend:
 
         return await self._send_write(claim, label, send)
 
-    async def _send_write(
+    async def _send_write[T](
         self, claim: Claim, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
     ) -> T:
         try:
@@ -519,7 +518,7 @@ class ContextBackend:
             )
             raise mark_final(error)
 
-    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+    def run_blocking[T](self, work: Coroutine[Any, Any, T], /) -> T:
         """Runs a coroutine on the event loop, and blocks the calling thread until it is done."""
         self._refuse_in_fork(work)
         if asyncio._get_running_loop() is self._loop:  # noqa: SLF001 - it does not raise
@@ -533,7 +532,7 @@ class ContextBackend:
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
 
-    async def run_from_other_loop(self, work: Coroutine[Any, Any, T], /) -> T:
+    async def run_from_other_loop[T](self, work: Coroutine[Any, Any, T], /) -> T:
         """Runs a coroutine on the event loop, for a caller on another event loop."""
         self._refuse_in_fork(work)
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
@@ -562,12 +561,12 @@ class ContextBackend:
         raise asyncio.CancelledError
 
 
-async def _retry_outages(send: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+async def _retry_outages[T](send: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
     """Retries a call for as long as Redis or the blob store is unreachable."""
     while True:
         try:
             return await send(*args)
-        except (RedisUnreachable, BlobStoreUnavailable):
+        except RedisUnreachable, BlobStoreUnavailable:
             await asyncio.sleep(OUTAGE_PAUSE_S)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import coordq
 from coordq.base import features
@@ -14,6 +14,10 @@ from coordq.work.worker.child.backend.redis_waits import (
     RedisWaits,
     WaitingAsyncEngine,
 )
+
+if TYPE_CHECKING:
+    # A field of type `coordq.Client` would make `dataclass` import it, from Python 3.15 on.
+    from coordq import AsyncClient, Client
 
 _NAME: Final = "coordq:handler"
 
@@ -32,8 +36,8 @@ class ContextClients:
     consensus: str | None = None
     waits: RedisWaits | None = None
     fallback: AsyncEngine | None = None
-    _async: coordq.AsyncClient | None = field(default=None, init=False)
-    _sync: coordq.Client | None = field(default=None, init=False)
+    _async: AsyncClient | None = field(default=None, init=False)
+    _sync: Client | None = field(default=None, init=False)
 
     def get(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
         """Returns the client for async handlers, or the one for sync handlers."""

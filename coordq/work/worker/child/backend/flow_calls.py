@@ -13,7 +13,7 @@ from coordq.work.flows.calls import add_tasks
 from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.task_validation import CheckedTaskBuilder
-from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.replay.context_protocols import SpawnRequest
 from coordq.work.tasks.calls.claim import Claim
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.handler_state import claims_of_caller
@@ -23,11 +23,12 @@ if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.worker.child.running.executor import Executor
 
-T = TypeVar("T")
 CHECK_S: Final = 0.5
 """The longest pause between two calls of `RedisWaits.extend_timeouts`."""
 LATE_S: Final = 0.2
 """After this time without a reply, a call counts as waiting for Redis."""
+PAUSE_SHARE: Final = 0.2
+"""The share of a call's waiting time by which its run's timeouts are extended in advance."""
 REDIS_TIMEOUT_S: Final = 10.0
 """The usual `redis_timeout`, which applies once a run or its process has been told to stop."""
 
@@ -48,13 +49,17 @@ class RedisWaits:
         return asyncio._get_running_loop() is self.loop  # noqa: SLF001 - it does not raise
 
     def extend_timeouts(self) -> None:
-        """Gives the runs that wait for Redis enough time to reach the next check."""
+        """Gives the runs that wait for Redis enough time to reach their next check."""
         assert self.executor is not None
         now = clock.monotonic()
         for call in self.pending.copy():  # Other threads may change the set.
-            if call.late_at <= now:
+            if call.check_at <= now:
+                # Check a call less often the longer it has waited. An overloaded process with
+                # thousands of late calls would otherwise spend its time here.
+                pause_s = (now - call.late_at) * PAUSE_SHARE
+                call.check_at = now + pause_s
                 for claim in call.claims:
-                    self.executor.wait_for_redis(claim, 2 * CHECK_S)
+                    self.executor.timeouts.wait_for_redis(claim, pause_s + 2 * CHECK_S)
 
 
 class PendingCall:
@@ -64,12 +69,12 @@ class PendingCall:
         block_s: How long the command blocks on purpose.
     """
 
-    __slots__ = ("_waits", "claims", "late_at")
+    __slots__ = ("_waits", "check_at", "claims", "late_at")
 
     def __init__(self, waits: RedisWaits, block_s: float = 0.0) -> None:
         self._waits = waits
         self.claims: Sequence[CurrentClaim] = claims_of_caller()
-        self.late_at = clock.monotonic() + block_s + LATE_S
+        self.late_at = self.check_at = clock.monotonic() + block_s + LATE_S
 
     def __enter__(self) -> None:
         self._waits.pending.add(self)
@@ -85,7 +90,7 @@ class WaitingAsyncEngine(AsyncEngine):
         super().__init__(address, redis_timeout_s=None, name=name)
         self._waits = waits
 
-    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    async def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one script call."""
         with PendingCall(self._waits):
             return await super().run(call, deadline)

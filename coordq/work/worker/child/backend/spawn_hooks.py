@@ -10,10 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from coordq.base.ids import child_id, shard_of
-from coordq.work.handlers.context import ClientProvider
-from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.replay.context_protocols import ClientProvider, SpawnRequest
 from coordq.work.tasks.calls.claim import Claim, choose_agent
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.enqueue_hooks import HookedCall, OutgoingTask

@@ -16,21 +16,20 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisUnreachable, TaskNotFound
-from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.journal.model import WriteLabel
+from coordq.work.replay.errors.final_errors import mark_final
 from coordq.work.tasks.calls.budgets import Budget, check_budget, spend, update_budget
-from coordq.work.tasks.journal.model import WriteLabel
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
-T = TypeVar("T")
 DELAY_S: Final = 0.02
 """How long a spending report is delayed, so that it can be sent with the step's result."""
 FRESH_S: Final = 0.02
@@ -59,6 +58,7 @@ class _Account:
     failover could lose such a total unnoticed, whereas coordq detects a lost write.
     """
     is_writing: bool = False
+    """Whether a write is carrying the total now, so that the background sender need not."""
     budgets: dict[str, tuple[Budget, float]] = field(default_factory=dict)
     """Cached budgets, as (budget, monotonic time of the read).
 
@@ -80,6 +80,10 @@ class SpendingRecorder:
         self._is_running = is_running
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
+        """Keeps the loop from dropping an account or ending its sender while a thread reports.
+
+        Only `report` runs in other threads, so the loop needs no lock to read or add an account.
+        """
         self._accounts: dict[str, _Account] = {}
         """The spending of each run, by claim key.
 
@@ -87,6 +91,7 @@ class SpendingRecorder:
         """
         self._sender = BackgroundTasks()
         self._is_sending = False
+        """Whether `_send_all` runs or is about to. It ends when every total is recorded."""
 
     def report(self, claim: Claim, units: float, tokens: float) -> None:
         """Sets a run's total spending. Can be called from any thread, even after the run ends."""
@@ -98,7 +103,7 @@ class SpendingRecorder:
                 context = contextvars.Context()
                 self._loop.call_soon_threadsafe(start, self._send_all, context=context)
 
-    async def with_write(
+    async def with_write[T](
         self, claim: Claim, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
     ) -> T:
         """Sends one of a run's writes to Redis, together with any new spending.
@@ -143,7 +148,11 @@ class SpendingRecorder:
         """Raises BudgetExceeded if a budget of the claim's task is used up."""
         for owner in claim.spec.budget_owners(claim.id):
             await self.record(claim)
-            budget = await self._read_budget(self._account_of(claim), owner)
+            budget, read_at = self._account_of(claim).budgets.get(owner, (None, 0.0))
+            if budget is None or clock.monotonic() - read_at > FRESH_S:
+                budget = await self._engine().run(update_budget(owner))
+            if budget is None:
+                raise mark_final(_missing_budget(owner))
             check_budget(budget, what)
 
     async def end_run(self, claim: Claim) -> None:
@@ -174,14 +183,6 @@ class SpendingRecorder:
     async def _charge_budgets(self, account: _Account, owners: Iterable[str], total: float) -> None:
         for owner in owners:
             account.note([await self._engine().run(update_budget(owner, account.claim.key, total))])
-
-    async def _read_budget(self, account: _Account, owner: str) -> Budget:
-        budget, read_at = account.budgets.get(owner, (None, 0.0))
-        if budget is None or clock.monotonic() - read_at > FRESH_S:
-            budget = await self._engine().run(update_budget(owner))
-        if budget is None:
-            raise mark_final(_missing_budget(owner))
-        return budget
 
     def _unsent(self) -> list[_Account]:
         accounts = list(self._accounts.values())  # Copy, because other threads add accounts.

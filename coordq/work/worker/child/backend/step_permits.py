@@ -11,15 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
-from urllib.parse import unquote
+from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.wording import warn_once
 from coordq.engine.call import Call, chunks
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
@@ -27,11 +24,8 @@ from coordq.work.limits import step_calls as calls
 from coordq.work.limits.step_calls import Granted, Pause, StepRequest, StepWait
 from coordq.work.tasks.calls.claim import Claim
 
-T = TypeVar("T")
 POLL_S: Final = 0.025
 """How often a process asks Redis whether any of its waiting steps may request a permit again."""
-
-_log: Final = logging.getLogger("coordq.worker")
 
 
 class StepPermits:
@@ -85,13 +79,6 @@ class StepPermits:
         if answer.is_exclusive:
             self._exclusive[request.permit] = claim
             self._count_exclusive(claim, 1)
-        for limiter in answer.unset:
-            name, _, _ = unquote(limiter).partition(":")
-            warn_once(
-                _log,
-                f"a step runs with the limit {name!r}, which is not set, so it is not limited. "
-                f"Set it with `coordq queue limit set {name}`",
-            )
         return None
 
     def give_back(
@@ -152,7 +139,7 @@ class StepPermits:
         self._is_closed = True
         await self._tasks.close()
 
-    def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         # Use an empty context, so that the asyncio task does not count as part of the handler.
         task = contextvars.Context().run(self._tasks.start, work)
         if self._is_closed:

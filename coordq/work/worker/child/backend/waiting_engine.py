@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from coordq.base import clock
 from coordq.base.handler_state import claims_of_caller
@@ -20,8 +20,6 @@ from coordq.work.worker.child.backend.redis_waits import (
     RedisWaits,
 )
 
-T = TypeVar("T")
-
 
 class WaitingEngine(Engine):
     """A sync engine whose calls wait for Redis until their run is stopped."""
@@ -35,7 +33,7 @@ class WaitingEngine(Engine):
         deadline = super().new_deadline()
         return deadline if deadline.left_s < math.inf else _DeadlineOnceStopped(self._waits)
 
-    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+    def run[T](self, call: Call[T], deadline: Deadline | None = None) -> T:
         """Runs one script call."""
         with self._pending():
             return super().run(call, deadline)
@@ -60,7 +58,7 @@ class WaitingEngine(Engine):
             # with it, and the event loop could not extend their timeouts meanwhile.
             is_late = clock.monotonic() > call.late_at
             if is_late and self._waits.is_on_loop() and self._waits.executor:
-                self._waits.executor.all_have_waited(since=call.late_at - LATE_S)
+                self._waits.executor.timeouts.all_have_waited(since=call.late_at - LATE_S)
 
 
 class _DeadlineOnceStopped(Deadline):
@@ -80,7 +78,8 @@ class _DeadlineOnceStopped(Deadline):
     @property
     def left_s(self) -> float:
         executor = self._waits.executor
-        is_stopped = executor and self._claims and not any(map(executor.may_continue, self._claims))
+        may_continue = not executor or any(map(executor.timeouts.may_continue, self._claims))
+        is_stopped = self._claims and not may_continue
         left_s = self._usual.left_s if is_stopped else math.inf
         return min(left_s, self._waits.loop_needed_in_s()) if self._waits.is_on_loop() else left_s
 

@@ -17,13 +17,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from coordq.base import clock
+from coordq.base import clock, features
 from coordq.engine import keys
 from coordq.engine.async_engine import SharedConnection
-from coordq.engine.call import PAGE, chunks
+from coordq.engine.call import PAGE, as_text, chunks
 from coordq.engine.schema import read_time
 from coordq.errors import CoordqError
-from coordq.work.claims.calls import routes_of
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, join_routes
 from coordq.work.tasks.events.model import read_entry
 from coordq.work.worker.child.claiming.claim_filter import (
@@ -215,10 +214,12 @@ class QueueWindow:
 
     async def _ready_routes(self, connection: SharedConnection, queue: str) -> list[str]:
         """Returns the first routes that have ready tasks in a queue, and that the child serves."""
+        with features.loading:
+            from coordq.work.claims.calls import routes_of
         key = keys.ready_index(self._root, queue)
         start = 0
         while ready_lists := await connection.execute("ZRANGE", key, start, start + PAGE - 1):
-            routes = [route for route in routes_of(ready_lists) if route in self._routes]
+            routes = [route for route in routes_of(as_text(ready_lists)) if route in self._routes]
             if routes:
                 return routes[:QUEUES_MAX]
             start += PAGE

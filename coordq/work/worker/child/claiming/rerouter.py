@@ -18,14 +18,13 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import clock
+from coordq.base import clock, features
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import dump_json, read_json
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.queues.stats import read_workers
 from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 from coordq.work.tasks.stored_error import error_body
 from coordq.work.worker.child.running import outcomes
@@ -133,6 +132,8 @@ class Rerouter:
 
         Concurrent calls share one request.
         """
+        with features.loading:
+            from coordq.work.tasks.queues.stats import read_workers
         asked_at = clock.monotonic()
         async with self._lock:
             if self._valid_until < asked_at:

@@ -132,12 +132,6 @@ class TaskConsumerContext:
     """A lock held by the claim loop that has waited longest for a free slot."""
 
 
-def _answer_probes(probes: list[asyncio.Future[int]], tasks_seen: int) -> None:
-    for probe in probes:
-        if not probe.done():  # The caller may have been cancelled.
-            probe.set_result(tasks_seen)
-
-
 class TaskConsumer:
     """Claims tasks and commits outcomes on one shard. Call `start`, `drain` and `close` in turn."""
 
@@ -166,6 +160,8 @@ class TaskConsumer:
         """The Redis key from which the claim loop has popped a wake-up that it has not used yet."""
         self._refusals = RefusalBackoff(_log)
         self._nonce = 0
+        self._asked_at: dict[str, float] = {}
+        """When each loop made its last claim request, by the suffix of its claimant name."""
         self._outcomes: list[EndedRun] = []
         self._idle: list[asyncio.Future[None]] = []
         """One future per idle commit loop. Setting its result wakes the loop."""
@@ -230,6 +226,7 @@ class TaskConsumer:
         # Give each request a new nonce. If a reply is lost, the request is resent with the same
         # nonce, and Redis returns the same tasks.
         self._nonce += 1
+        self._asked_at[suffix] = clock.monotonic()
         name = f"{self._context.claimant}:{suffix}"
         claim_filter = self._claim_filter
         saturated = self._slots.saturated_names()
@@ -310,7 +307,7 @@ class TaskConsumer:
         finally:
             self._is_claiming = False
             self._slots.release(reserved)
-        self._start_claimed(claimed)
+        self._start_claimed("a", claimed)
         if claimed.permit_requests:
             self._is_claiming = True
             try:
@@ -365,7 +362,7 @@ class TaskConsumer:
             return
         finally:
             self._slots.release(reserved)
-        self._start_claimed(claimed)
+        self._start_claimed(suffix, claimed)
         if first.more and self._open and self._slots.free:
             self.request_claim()
 
@@ -548,7 +545,9 @@ class TaskConsumer:
         if finished is not None and request is not None:
             tasks_seen = await self._follow_up(connection, suffix, request, finished.claimed)
         self._slots.update_waiters()
-        _answer_probes(probes, tasks_seen)
+        for probe in probes:
+            if not probe.done():  # The caller may have been cancelled.
+                probe.set_result(tasks_seen)
         if batch and self._slots.in_use == 0 and self._shares_tasks:
             self._restart_idle_timer()
 
@@ -567,7 +566,7 @@ class TaskConsumer:
 
         Returns a positive number if that call found any work or more may be ready, and 0 otherwise.
         """
-        tasks_seen = self._start_claimed(claimed) + len(claimed.permit_requests)
+        tasks_seen = self._start_claimed(suffix, claimed) + len(claimed.permit_requests)
         if claimed.permit_requests:
             await self._claim_with_permits(connection, suffix, claimed)
         has_more = await self._has_more_to_try(request, claimed) or claimed.more
@@ -678,12 +677,15 @@ class TaskConsumer:
                     active.claim.name,
                 )
 
-    def _start_claimed(self, claimed: ClaimResult) -> int:
+    def _start_claimed(self, suffix: str, claimed: ClaimResult) -> int:
         """Starts the claimed tasks, and returns their count."""
         runner = self._context.runner
         # Start only as many tasks as `max_tasks` still allows, and release the rest. Concurrent
         # claim calls can together return too many.
         allowed = self._within_max_tasks(len(claimed.claims)) if self._open else 0
+        # The parent takes a reply for lost after a lease, and may have released these claims.
+        if clock.monotonic() - self._asked_at[suffix] >= self._context.lease_ms / 1000:
+            allowed = 0
         for granted in claimed.claims[:allowed]:
             runner.start(granted, self.commit)
         for granted in claimed.claims[allowed:]:

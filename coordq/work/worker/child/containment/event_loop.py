@@ -8,18 +8,17 @@ import os
 import socket
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.handler_state import current_workspace
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
 
-T = TypeVar("T")
 DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The number of threads in asyncio's own default executor."""
 
 
-def run_until_done(
+def run_until_done[T](
     loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], *, threads: int = 0
 ) -> T:
     """Runs the loop until `work` has ended; returns its result, or raises its error.
@@ -73,7 +72,7 @@ class _DefaultExecutor(ThreadPoolExecutor):
         super().shutdown(wait, cancel_futures=cancel_futures)
         self._pool.close()
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         def guarded() -> T:
             try:
                 return fn(*args, **kwargs)

@@ -59,8 +59,20 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
     def in_fork() -> None:
         global is_fork  # noqa: PLW0603 - it describes the process
         if forking.from_worker:
-            _reset_signals(signals)
-            _close_sockets()
+            # Unset the inherited wakeup descriptor, which would deliver the fork's signals to the
+            # worker's event loop.
+            signal.set_wakeup_fd(-1)
+            for number in signals:
+                default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+                signal.signal(number, default)
+            # Close the fork's copies of the sockets by redirecting their descriptors to /dev/null.
+            # `os.close` is not used, because a new file could then get a descriptor number that a
+            # socket object still refers to.
+            null = os.open(os.devnull, os.O_RDWR)
+            for sock in _sockets:
+                if sock.fileno() >= 0:
+                    os.dup2(null, sock.fileno(), inheritable=False)
+            os.close(null)
             # Remove the hooks that start other work while a handler blocks. In a fork, they would
             # start copies of the worker's queued handlers.
             blocking_call_hook.set(nullcontext)
@@ -69,25 +81,3 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
         unblock()
 
     os.register_at_fork(before=before, after_in_parent=unblock, after_in_child=in_fork)
-
-
-def _reset_signals(signals: Collection[signal.Signals]) -> None:
-    # Unset the inherited wakeup descriptor, which would deliver the fork's signals to the worker's
-    # event loop.
-    signal.set_wakeup_fd(-1)
-    for number in signals:
-        default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
-        signal.signal(number, default)
-
-
-def _close_sockets() -> None:
-    """Closes the fork's copies of the sockets by redirecting their descriptors to /dev/null.
-
-    `os.close` is not used, because a new file could then get a descriptor number that a socket
-    object still refers to.
-    """
-    null = os.open(os.devnull, os.O_RDWR)
-    for sock in _sockets:
-        if sock.fileno() >= 0:
-            os.dup2(null, sock.fileno(), inheritable=False)
-    os.close(null)

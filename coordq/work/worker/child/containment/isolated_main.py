@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import clock, handler_state, metrics, tracing
+from coordq.base import clock, handler_state, metrics, settings, tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.process_table import in_session, signal_each
 from coordq.base.terminal import traceback_lines, write_lines
@@ -27,11 +27,11 @@ from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, invalid_agent
 from coordq.work.handlers import default_client
 from coordq.work.handlers.drain import Drain
+from coordq.work.journal.api import get_journal
+from coordq.work.journal.saved_state import SavedState
 from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.journal.api import get_journal
-from coordq.work.tasks.journal.saved_state import SavedState
 from coordq.work.tasks.options.spec import read_spec
 from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.child.backend.redis_waits import CHECK_S, RedisWaits
@@ -110,8 +110,9 @@ def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
         while True:
             kind, content = _read_message(sock)
             if kind == "drain":
-                pipe.draining.hand_over_at = float(content)
-                pipe.draining.set()
+                drain = pipe.draining
+                drain.hand_over_at, drain.ends_at, drain.timeout_s = map(float, content)
+                drain.set()
             elif content is None or pipe.on_stop is None:
                 break
             else:
@@ -172,7 +173,7 @@ async def _run(
     executor.on_exclusive_step = lambda change: pipe.send("exclusive-step", change)
     executor.draining = pipe.draining
     executor.threads.waits_only_for_clean_up = True
-    executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
+    executor.timeouts.on_extended = lambda seconds: pipe.send("extends-timeout", seconds)
     executor.on_journal_read = lambda: pipe.send("journal-read")
     if job["has_journal"]:
         claim.journal = await get_journal(clients.get(True).engine, claim.id)
@@ -294,6 +295,7 @@ def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
     default_client.worker_options.update(
         url=job["url"], namespace=job["namespace"], consensus=job["consensus"]
     )
+    settings.unset("TENANT")  # The import is no part of a task.
     sys.path[:] = job["path"]
     try:
         handler = _find_handler(job, preloaded or _import_agents(job, pipe))

@@ -51,7 +51,7 @@ from coordq.work.worker.child.running.outcomes import Crashed
 from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.context import ReporterProtocol
+    from coordq.work.replay.context_protocols import ReporterProtocol
     from coordq.work.worker.child.running.execution import Execution
     from coordq.work.worker.ipc import ChildEvent
 
@@ -233,7 +233,8 @@ async def _announce_drain(draining: Drain, writer: asyncio.StreamWriter) -> None
     for event in (draining, draining.has_deadline):
         await event.wait()
         if not writer.is_closing():
-            writer.write(frame(["drain", str(draining.hand_over_at)]))  # JSON has no infinity.
+            times = draining.hand_over_at, draining.ends_at, draining.timeout_s
+            writer.write(frame(["drain", list(map(str, times))]))  # JSON has no infinity.
 
 
 async def _await_outcome(
@@ -304,7 +305,7 @@ async def _receive(reader: asyncio.StreamReader, pid: int) -> Any:
         if size <= FRAME_MAX:
             with contextlib.suppress(ValueError):
                 return json.loads(await reader.readexactly(size))
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return None
     _log.error("killing the isolated process %d: its message is garbled or too large", pid)
     kill_group(pid)

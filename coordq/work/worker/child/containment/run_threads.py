@@ -2,7 +2,7 @@
 
 Cancelling a coroutine does not stop the thread that it awaits. If the run ended at that point,
 another task could take its slot, permits and unique key while the thread was still running. So the
-run waits for the thread. After `STUCK_AFTER_S`, the run counts as *stuck*, and `child/main.py` ends
+run waits for the thread. After `STUCK_AFTER_S`, the run counts as *stuck*, and `stuck_runs.py` ends
 the whole process.
 """
 
@@ -246,7 +246,7 @@ class RunThreads:
 
     # -- Waiting for calls in threads --------------------------------------------------------------
 
-    async def wait(self, run: Execution) -> None:  # noqa: C901 - one case for each stage
+    async def wait(self, run: Execution) -> None:
         """Waits until a run's threads have returned, or until `stop_waiting` is called."""
         if not self._calls_holding_up(run):
             return

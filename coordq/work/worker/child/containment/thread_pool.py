@@ -16,7 +16,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base import features
 from coordq.base.background_tasks import BackgroundTasks
@@ -24,7 +24,6 @@ from coordq.base.handler_state import blocking_call_hook
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.process_exit import exit_fork
 
-T = TypeVar("T")
 BLOCKED_S: Final = 0.1
 """How long a thread may wait for the event loop before it stops counting against the pool size."""
 
@@ -148,7 +147,7 @@ class ThreadPool:
                 return
             self._start_job(job)
 
-    def wait_for(self, future: Future[T]) -> T:
+    def wait_for[T](self, future: Future[T]) -> T:
         """Blocks a handler's thread until the event loop has completed the future."""
         if wait([future], BLOCKED_S).done:
             return future.result()

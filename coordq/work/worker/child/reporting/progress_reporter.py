@@ -17,17 +17,13 @@ from typing import Any, Final
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
+from coordq.engine.codes import TASKS
 from coordq.errors import CoordqError
 from coordq.work.tasks.calls.claim import ClaimLike
 from coordq.work.tasks.calls.task_data import LINES_MAX, append_output
 from coordq.work.tasks.progress import Progress
 
 FLUSH_S: Final = 0.2
-KEPT_MAX: Final = 1000
-"""The maximum number of unsent log lines per task, which matches the limit in Redis.
-
-The oldest lines are dropped.
-"""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -36,7 +32,7 @@ class _PendingOutput:
     __slots__ = ("lines", "progress")
 
     def __init__(self) -> None:
-        self.lines: deque[str] = deque(maxlen=KEPT_MAX)
+        self.lines: deque[str] = deque(maxlen=TASKS.LOG_LINES_MAX)
         self.progress: dict[str, Any] | None = None
 
 

@@ -55,20 +55,8 @@ class TimeAccounting:
         Args:
             started_at: When each of the running handlers started, in monotonic seconds.
         """
-        self._add_runs()
-        now = clock.monotonic()
-        held_s = self._held_s + self._held * (now - self._held_at)
-        worked_s = self._worked_s + sum(now - start for start in started_at)
-        claim_table.put(CounterField.HELD_MS, int(held_s * 1000))
-        claim_table.put(CounterField.WORKED_MS, int(worked_s * 1000))
-        claim_table.put_histogram(Histogram.WAITS, self._wait_counts)
-        claim_table.put_histogram(Histogram.RUNS, self._run_counts)
-
-    def _add_runs(self) -> None:
-        """Adds the newly recorded run durations to the total and to the histogram.
-
-        With `RUNS_MAX` or more durations, the histogram gets only a weighted sample.
-        """
+        # Add the newly recorded run durations to the total and to the histogram. With `RUNS_MAX` or
+        # more durations, the histogram gets only a weighted sample.
         took = self._took
         self._worked_s += sum(took)
         weight = len(took) // RUNS_MAX + 1
@@ -76,6 +64,13 @@ class TimeAccounting:
             bucket = int(took_s * 1e6).bit_length()
             self._run_counts[bucket] += weight
         took.clear()
+        now = clock.monotonic()
+        held_s = self._held_s + self._held * (now - self._held_at)
+        worked_s = self._worked_s + sum(now - start for start in started_at)
+        claim_table.put(CounterField.HELD_MS, int(held_s * 1000))
+        claim_table.put(CounterField.WORKED_MS, int(worked_s * 1000))
+        claim_table.put_histogram(Histogram.WAITS, self._wait_counts)
+        claim_table.put_histogram(Histogram.RUNS, self._run_counts)
 
 
 def trimmed(counts: list[int]) -> list[int]:

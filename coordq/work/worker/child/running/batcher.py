@@ -18,9 +18,10 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import current_claims, current_owner
 from coordq.base.subprocesses import is_own_timeout
 from coordq.work.handlers import run_control
-from coordq.work.handlers.batch import Batch, collect_arguments
-from coordq.work.handlers.context import Context, ReporterProtocol
-from coordq.work.handlers.current import as_current
+from coordq.work.handlers.batch import collect_arguments
+from coordq.work.handlers.context import Context
+from coordq.work.replay.context_protocols import ReporterProtocol
+from coordq.work.replay.current import as_current
 from coordq.work.tasks.progress import Progress
 from coordq.work.worker.child.containment.run_threads import RunThreads
 from coordq.work.worker.child.running.execution import Execution
@@ -113,7 +114,21 @@ class TaskBatcher:
         batch = run.handler.batch
         assert batch is not None
         item = _BatchItem(run, arguments)
-        pending = self._add(item, batch, len(run.claim.args))
+        size = len(run.claim.args)
+        handler = run.handler
+        pending = self._open.get(handler)
+        if pending is not None and pending.bytes + size > batch.bytes:
+            self._start_call(handler, pending)
+            pending = None
+        if pending is None:
+            pending = self._open[handler] = _PendingBatch()
+            loop = asyncio.get_running_loop()
+            pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
+        pending.items.append(item)
+        pending.bytes += size
+        is_full = len(pending.items) >= min(batch.size, self.concurrency)
+        if is_full or pending.bytes >= batch.bytes:
+            self._start_call(handler, pending)
         try:
             return await item.result
         except asyncio.CancelledError:
@@ -129,24 +144,6 @@ class TaskBatcher:
         """Cancels any remaining batch calls. Call this after all runs have ended."""
         self._calls.cancel()
         await self._calls.wait(self.grace_s)
-
-    def _add(self, item: _BatchItem, batch: Batch, size: int) -> _PendingBatch:
-        """Adds a task with `size` bytes of arguments to a batch. Starts the batch if it is full."""
-        handler = item.run.handler
-        pending = self._open.get(handler)
-        if pending is not None and pending.bytes + size > batch.bytes:
-            self._start_call(handler, pending)
-            pending = None
-        if pending is None:
-            pending = self._open[handler] = _PendingBatch()
-            loop = asyncio.get_running_loop()
-            pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
-        pending.items.append(item)
-        pending.bytes += size
-        is_full = len(pending.items) >= min(batch.size, self.concurrency)
-        if is_full or pending.bytes >= batch.bytes:
-            self._start_call(handler, pending)
-        return pending
 
     def _remove(self, pending: _PendingBatch, item: _BatchItem) -> None:
         """Removes a stopped task from a batch that is still being collected.

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from coordq.base.handler_state import current_claims, has_served_tenant
+from coordq.base.handler_state import current_claims, note_tenant
 from coordq.base.masking import secret_texts
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import TaskNotFound, UnrecognizedData, suppress_errors
@@ -20,12 +20,12 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.handlers.middleware import Hook
-from coordq.work.tasks.blobs.model import inline_part, read_value
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.options.backoff import Backoff
-from coordq.work.tasks.values.secret_arguments import names_in_headers
+from coordq.work.values.blob_reference import inline_part, read_value
+from coordq.work.values.secret_arguments import names_in_headers
 
 TIMEOUT_S: Final = 300
 ATTEMPTS_MAX: Final = 1200
@@ -65,7 +65,7 @@ def _notice_agent(owner: Agent) -> Agent:
         # hooks.
         claim.spec = replace(claim.spec, tenant=task.spec.tenant)
         if task.spec.tenant:
-            has_served_tenant.set()
+            note_tenant()
         await _call_all(ctx, hooks, task)
 
     return agent

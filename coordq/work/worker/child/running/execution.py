@@ -17,7 +17,7 @@ earlier one, because a worker that has lost its claim has no outcome to report.
 If a task is stopped permanently, its handler may run *clean-up steps* to undo its work. Further
 cancellations are postponed for a limited time while these steps run. However, a task that is
 stopped while it is suspended has no running handler. It gets an extra *clean-up run*, which replays
-the handler and then raises CancelledError in it. See `handlers/replay/errors/cancellation.py`.
+the handler and then raises CancelledError in it. See `replay/errors/cancellation.py`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ import math
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.subprocesses import SubprocessOwner
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
-from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.inspection.asyncio_tasks import stack_of
+from coordq.work.replay.identity import running_task
+from coordq.work.replay.inspection.asyncio_tasks import stack_of
 from coordq.work.tasks.calls.claim import Claim, ClaimLike
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
@@ -46,7 +47,7 @@ from coordq.work.worker.child.running.stop_reasons import LOST, RELEASE_REASONS,
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.handler import Handler
-    from coordq.work.handlers.replay.errors.cancellation import RunCancellation
+    from coordq.work.replay.errors.cancellation import RunCancellation
     from coordq.work.tasks.control_exceptions import Suspended
 
 STUCK_CANCELLATIONS: Final = 3
@@ -58,72 +59,52 @@ Two are not enough, because the second may only be interrupting a slow clean-up.
 _log: Final = logging.getLogger("coordq.worker")
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Execution:
     """One run of a task. The handler runs in the asyncio task that created this object."""
 
-    __slots__ = (
-        "_cancellations",
-        "_grace_s",
-        "_queued_at",
-        "_timer",
-        "_total_deadline",
-        "_uncounted_s",
-        "claim",
-        "claims",
-        "ctx",
-        "ended",
-        "exclusive_steps",
-        "handler",
-        "has_read_journal",
-        "has_waited_for_memory",
-        "is_paused",
-        "phase",
-        "reason",
-        "subprocesses",
-        "task",
-        "waits_for_redis_until",
-    )
+    claim: ClaimLike
+    handler: Handler
+    grace_s: float
+    task: asyncio.Task[Any] = field(init=False)
+    claims: RunClaims = field(init=False)
+    """The value of `current_claims`.
 
-    def __init__(self, claim: ClaimLike, handler: Handler, *, grace_s: float) -> None:
+    It is mutable, so that all of the handler's asyncio tasks see the new claim after a resume.
+    """
+    subprocesses: SubprocessOwner = field(init=False, default_factory=SubprocessOwner)
+    is_paused: bool = False
+    """Whether the run has begun to wait in the run cache, and has not resumed."""
+    has_read_journal: bool = False
+    """Whether an isolated process has reported that it replayed a held task's whole journal."""
+    ctx: Context | None = None
+    reason: str | None = None
+    """Why the run was told to stop, or None. See `stop_reasons.py`."""
+    phase: str = "exception"
+    """The failure reason to store if the current phase of the run raises an exception.
+
+    For example, it is "dependency" while the handler's dependencies are being set up.
+    """
+    ended: bool = False
+    """Whether the handler has ended, after which the run cannot be stopped."""
+    exclusive_steps: int = 0
+    """How many running steps hold the only permit of a limit."""
+    has_waited_for_memory: bool = False
+    waits_for_redis_until: float = 0.0
+    """Until when the run's timeouts were extended for Redis, in monotonic seconds."""
+    _timer: asyncio.TimerHandle | None = None
+    _cancellations: int = 0
+    _queued_at: float | None = None
+    """When the run began waiting for a free thread, in monotonic seconds, or None."""
+    _uncounted_s: float = 0.0
+    """Waiting time that does not count towards the timeout, such as for a thread or a limit."""
+    _total_deadline: float = math.inf
+
+    def __post_init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self.claim = claim
-        self.claims = RunClaims((claim,))
-        """The value of `current_claims`.
-
-        It is mutable, so that all of the handler's asyncio tasks see the new claim after a resume.
-        """
-        self.is_paused = False
-        """Whether the run has begun to wait in the run cache, and has not resumed."""
-        self.handler = handler
-        self.has_read_journal = False
-        """Whether an isolated process has reported that it replayed a held task's whole journal."""
-        self.ctx: Context | None = None
-        self.reason: str | None = None
-        """Why the run was told to stop, or None. See `stop_reasons.py`."""
-        self.phase = "exception"
-        """The failure reason to store if the current phase of the run raises an exception.
-
-        For example, it is "dependency" while the handler's dependencies are being set up.
-        """
-        self.ended = False
-        """Whether the handler has ended, after which the run cannot be stopped."""
-        self.task: asyncio.Task[Any] = task
-        self.subprocesses = SubprocessOwner()
-        self.subprocesses.claims = self.claims
-        self._timer: asyncio.TimerHandle | None = None
-        self._cancellations = 0
-        self._grace_s = grace_s
-        self._queued_at: float | None = None
-        """When the run began waiting for a free thread, in monotonic seconds, or None."""
-        self.exclusive_steps = 0
-        """How many running steps hold the only permit of a limit."""
-        self.has_waited_for_memory = False
-        self.waits_for_redis_until = 0.0
-        """Until when the run's timeouts were extended for Redis, in monotonic seconds."""
-        self._uncounted_s = 0.0
-        """Waiting time that does not count towards the timeout, such as for a thread or a limit."""
-        self._total_deadline = math.inf
+        self.task = task
+        self.claims = self.subprocesses.claims = RunClaims((self.claim,))
 
     @property
     def is_current(self) -> bool:
@@ -281,7 +262,7 @@ class Execution:
         The limit is needed because the task's next run waits for this handler to exit.
         """
         self.ended = False
-        self._timer = self.task.get_loop().call_later(self._grace_s, self.stop, SUSPENDED)
+        self._timer = self.task.get_loop().call_later(self.grace_s, self.stop, SUSPENDED)
 
     def stop_remaining_threads(self) -> None:
         """Makes the outcome final, and asks the threads that outlive the handler to stop."""
@@ -426,7 +407,7 @@ class Execution:
             _log.warning("task %s (%s) does not stop", self.claim.id, self.claim.name)
         self._cancellations += 1
         self.task.cancel()
-        self._cancel_after(self._grace_s)
+        self._cancel_after(self.grace_s)
 
     def _cancel_after(self, delay_s: float) -> None:
         self._stop_timer()
@@ -444,7 +425,7 @@ class Execution:
             self._stop_timer()
         yield
         if was_stopped:
-            self._cancel_after(self._grace_s)
+            self._cancel_after(self.grace_s)
 
     async def finish_stop(self, error: asyncio.CancelledError | None) -> None:
         """Waits for the clean-up of a handler that has ended, and sets the final `reason`.

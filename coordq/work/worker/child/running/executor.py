@@ -2,20 +2,13 @@
 
 The executor validates the arguments, applies dependencies and middleware, and calls the handler on
 the event loop, in a thread or in an isolated process. `execution.py` holds a run's state and
-implements timeouts and cancellation. `outcomes.py` turns exceptions into outcomes.
-
-A handler cannot turn a stop into a success. Once a run was told to stop, the stop reason decides
-the outcome, even if an async handler swallows the CancelledError and returns: its work may be half
-done, and other tasks may already rely on the stop. A sync handler cannot be interrupted:
-`ctx.cancelled` becomes true, and the outcome is reported when its thread has returned
-(`run_threads.py`).
+implements timeouts and cancellation. `endings.py` decides the outcome of a run that has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
 import sys
 import threading
@@ -23,50 +16,44 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import clock, features, subprocesses, tracing
-from coordq.base.durations import format_duration
+from coordq.base import features, subprocesses, tracing
 from coordq.base.handler_state import (
     current_claims,
     current_owner,
     has_served_tenant,
     memory_wait_observer,
+    note_tenant,
 )
-from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import CRASHES
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
-from coordq.work.handlers import current, run_control
+from coordq.work.handlers import run_control
 from coordq.work.handlers.agent import handlers_and_listeners
 from coordq.work.handlers.batch import SIZE_MAX
-from coordq.work.handlers.context import (
+from coordq.work.handlers.catalog_entry import module_of
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.drain import Drain
+from coordq.work.handlers.handler import HandlerTable
+from coordq.work.process import logs, trace_export
+from coordq.work.replay import current
+from coordq.work.replay.context_protocols import (
     ClientProvider,
-    Context,
     NullReporter,
     ReporterProtocol,
     no_client,
 )
-from coordq.work.handlers.drain import Drain
-from coordq.work.handlers.handler import HandlerTable
-from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
-from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
-from coordq.work.process import logs, trace_export
-from coordq.work.process.logs import TASK_LOGGER, claim_fields
+from coordq.work.replay.errors.clean_up import CLEAN_UP_S
+from coordq.work.replay.inspection.loop_watch import LoopWatch
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, MessageClaimLike
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
-from coordq.work.tasks.control_exceptions import (
-    ContinuedAsNew,
-    JournalMismatch,
-    Retry,
-    StepRetry,
-    WaitRefused,
-)
-from coordq.work.tasks.options.spec import SUSPECT_CRASHES
-from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
-from coordq.work.tasks.values import ambiguous_values
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry
+from coordq.work.values.headers import DETAILS_HEADER
+from coordq.work.values.payload import PAYLOAD_MAX
 from coordq.work.worker.child.backend.context_backend import ContextBackend
 from coordq.work.worker.child.backend.spawn_hooks import SpawnHooks
 from coordq.work.worker.child.containment import forks
@@ -77,33 +64,28 @@ from coordq.work.worker.child.containment.thread_pool import ThreadPool
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running import outcomes, result_validation, stop_reasons
 from coordq.work.worker.child.running.batcher import TaskBatcher
+from coordq.work.worker.child.running.endings import RunEndings
 from coordq.work.worker.child.running.execution import Execution
 from coordq.work.worker.child.running.middleware_chain import MiddlewareChain
 from coordq.work.worker.child.running.outcomes import Chance
 from coordq.work.worker.child.running.run_cache import CachedRun, RunCache
+from coordq.work.worker.child.running.run_timeouts import RunTimeouts
 
 if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.handler import Handler
-    from coordq.work.handlers.middleware import AttemptError, Hooks
-    from coordq.work.tasks.calls.run_cache import WaitAnswer
+    from coordq.work.handlers.middleware import Hooks
+    from coordq.work.journal.run_cache_calls import WaitAnswer
     from coordq.work.worker.child.claiming.late_options import LateOptions
     from coordq.work.worker.child.claiming.rerouter import Rerouter
 
-CLEAN_UP_SNOOZE_S: Final = 5.0
-"""The pause before a cancelled task is replayed again, if its replay has failed."""
 UNKNOWN_SNOOZE_S: Final = 5.0
 """How long a task is postponed if this worker has no handler for it."""
 
 # Why a handler cannot use steps, waits and the other durable methods of its context.
 _LISTENER: Final = "a listener is not durable; enqueue a task for this work with ctx.client"
 _BATCHED: Final = "a batch is one run for many tasks; make it a task without batch="
-
-_FIRST_STEP_RETRY: Final = (
-    " (an `except` in the handler gets this error only after the last attempt; for a fallback, use"
-    " ctx.step.options(max_attempts=1))"
-)
 
 _NO_REPORTER: Final = NullReporter()
 """The reporter for listeners, whose progress is not stored."""
@@ -160,6 +142,7 @@ class Executor:
     """
 
     _is_traced = True
+    _endings_type = RunEndings
 
     def __init__(
         self,
@@ -175,7 +158,10 @@ class Executor:
         grace_s: float = 10.0,
         chance: Chance = random.random,
     ) -> None:
-        self.handlers = _handlers_of(agents)
+        if isinstance(agents, Mapping):
+            self.handlers = HandlerTable(agents.values())
+        else:
+            self.handlers = HandlerTable(chain.from_iterable(map(handlers_and_listeners, agents)))
         self.reporter: ReporterProtocol = reporter or NullReporter()
         self.grace_s = grace_s
         self.rerouter: Rerouter | None = None
@@ -195,8 +181,6 @@ class Executor:
         """A hook for tests, which is called with the exception of each failed attempt."""
         self.on_journal_read: Callable[[], None] = lambda: None
         """Lets an isolated process tell its worker that the replay of a held task is complete."""
-        self.on_extended_timeout: Callable[[float], None] = lambda _: None
-        """Lets an isolated process report a timeout extension, in seconds, to its worker."""
         self.on_exclusive_step: Callable[[int], None] = lambda _: None
         """Lets an isolated process pass each change of `count_exclusive_step` to its worker."""
         self.may_have_lost: Callable[[Claim], bool] = lambda _: False
@@ -208,13 +192,11 @@ class Executor:
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
-        self._chance = chance
         self._running: dict[str, Execution] = {}
         self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
         self.threads = RunThreads(self._pool, self._running)
         self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
         self.spawn_hooks = SpawnHooks(self.handlers, self.threads, provider)
-        self._context_backend = ContextBackend(engine, self) if engine else None
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
@@ -223,6 +205,9 @@ class Executor:
             concurrency=slots,
             grace_s=grace_s,
         )
+        self.timeouts = RunTimeouts(self._running, self._batcher)
+        self.backend = ContextBackend(engine, self) if engine else None
+        self._endings = self._endings_type(self, self._middleware, result_max, chance)
         self._modes: dict[str, _ExecutionMode] = {}
         current.sources.add(self)
 
@@ -232,15 +217,13 @@ class Executor:
         if run is None or run.claim is not claim:
             return None
         with _CREATING_CONTEXT:
-            return run.ctx or self._late_context(run)
-
-    def _late_context(self, run: Execution) -> Context:
-        """Creates a context on demand for a running handler that was started without a context."""
-        ctx = self._context(run)
-        if not run.handler.is_async:
-            run_control.set_main_thread(ctx, self.threads.of_handler(run))
-        run.update_late_context()
-        return ctx
+            if run.ctx is not None:
+                return run.ctx
+            ctx = self._context(run)
+            if not run.handler.is_async:
+                run_control.set_main_thread(ctx, self.threads.of_handler(run))
+            run.update_late_context()
+            return ctx
 
     def log_stacks(self) -> None:
         """Logs where each async handler waits."""
@@ -254,67 +237,6 @@ class Executor:
     def is_running(self, claim_key: str) -> bool:
         """Returns whether the claim with this key runs here."""
         return claim_key in self._running
-
-    def extend_timeout(self, claim: CurrentClaim, seconds: float) -> None:
-        """Extends a run's timeout by the time spent waiting for a limit or for Redis."""
-        run = self._running.get(claim.key)
-        if run is not None and run.timeout_ms:
-            run.extend_timeout(seconds)
-            self.on_extended_timeout(seconds)
-
-    def seconds_left(self, claim: CurrentClaim) -> float:
-        """Returns the time until a run's timeout, or infinity if the run has no timeout."""
-        run = self._running.get(claim.key)
-        if run is None or run.ctx is None or run.ctx.deadline is None:
-            return math.inf
-        return run.ctx.deadline - clock.monotonic()
-
-    def may_continue(self, claim: CurrentClaim) -> bool:
-        """Returns whether a claim runs here, and was not stopped or still has time to clean up."""
-        run = self._running.get(claim.key)
-        return run is not None and (run.reason is None or run.clean_up_left_s() > 0)
-
-    def wait_for_redis(self, claim: CurrentClaim, seconds: float) -> None:
-        """Keeps the next `seconds` from counting towards the timeouts of a run and its steps."""
-        if run := self._running.get(claim.key):
-            now = clock.monotonic()
-            # Several of the run's calls may be waiting for Redis at once. To avoid counting the
-            # same time twice, count only the part of this wait that does not overlap earlier waits.
-            new_s = now + seconds - max(now, run.waits_for_redis_until)
-            if new_s > 0:
-                run.waits_for_redis_until = now + seconds
-                self._extend_timeouts(run, new_s)
-
-    def all_have_waited(self, since: float) -> None:
-        """Keeps the time from `since` until now from counting towards the timeouts of any run."""
-        now = clock.monotonic()
-        for run in self._running.values():
-            new_s = now - max(since, run.waits_for_redis_until)
-            if new_s > 0:
-                run.waits_for_redis_until = now
-                self._extend_timeouts(run, new_s)
-
-    def _extend_timeouts(self, run: Execution, seconds: float) -> None:
-        self.extend_timeout(run.claim, seconds)
-        # Also extend the timeout of every running step. The steps' writes are sent together, so
-        # Redis delays all of them.
-        if run.ctx is not None:
-            run_control.extend_step_timeouts(run.ctx, seconds)
-        if batch := self._batcher.runs.get(run.claim.key):
-            batch.extend_timeout(seconds)
-
-    def _on_wait_for_memory(self, claim: CurrentClaim, seconds: float) -> bool:
-        """Extends a run's timeouts while Redis is full. Returns False if the run must stop."""
-        run = self._running.get(claim.key)
-        if run is None or not self.may_continue(claim):
-            return False
-        if not run.has_waited_for_memory:
-            run.has_waited_for_memory = True
-            _log.warning(
-                "%s (%s) waits until Redis has room. Run `coordq doctor`", claim.id, claim.name
-            )
-        self.wait_for_redis(claim, seconds)
-        return True
 
     def count_exclusive_step(self, claim: CurrentClaim, change: int) -> None:
         """Records that a step has taken (1) or given back (-1) the only permit of a limit."""
@@ -353,8 +275,8 @@ class Executor:
             await self._middleware.notify(hooks, "before_worker_shutdown")
         await self._batcher.close()
         await self._middleware.close()
-        if self._context_backend:
-            await self._context_backend.close(self.grace_s)
+        if self.backend:
+            await self.backend.close(self.grace_s)
         self._pool.close()
 
     def _all_hooks(self) -> list[Hooks]:
@@ -382,7 +304,7 @@ class Executor:
         run = self._running.get(claim_key)
         if run is None or not run.ignores_cancellation:
             return None
-        return await self._stopped(run)
+        return await self._endings.stopped(run)
 
     # -- Running handlers --------------------------------------------------------------------------
 
@@ -415,12 +337,14 @@ class Executor:
                 declared = mode.handler.declared_options
                 fill = partial(self.late_options.with_key_and_delay, declared=declared)
                 return await self._fill_keys(claim, fill)
+            if claim.journal is not None and self.backend is not None:
+                run_control.note_files_at_start(claim.journal, self.backend.start_folder)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         # Check first, because `set` takes a lock.
         if claim.spec.tenant and not has_served_tenant.is_set():
-            has_served_tenant.set()
+            note_tenant()
         token = current_claims.set(run.claims)
-        observer_token = memory_wait_observer.set(self._on_wait_for_memory)
+        observer_token = memory_wait_observer.set(self.timeouts.on_wait_for_memory)
         owner_token = current_owner.set(run.subprocesses)
         try:
             try:
@@ -433,9 +357,9 @@ class Executor:
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # The garbage collector is closing an abandoned run.
                 if isinstance(error, asyncio.CancelledError):
-                    outcome = await self._stopped(run, error)
+                    outcome = await self._endings.stopped(run, error)
                 else:
-                    outcome = await self._raised(run, error)
+                    outcome = await self._endings.raised(run, error)
                 # Drop the tracebacks to free memory, unless a test has set `on_failure` and may
                 # re-raise the error.
                 if self.on_failure is None:
@@ -489,18 +413,11 @@ class Executor:
         self, run: Execution, ctx: Context, outcome: TaskOutcome | None
     ) -> None:
         may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
-        await run_control.close_writer(ctx, may_write=may_write)
-        await run_control.settle_step_limits(ctx)
-        if self._context_backend is not None and isinstance(run.claim, Claim):
-            await self._context_backend.spending.end_run(run.claim)
+        await run_control.end_writes(ctx, may_write=may_write)
+        if self.backend is not None and isinstance(run.claim, Claim):
+            await self.backend.spending.end_run(run.claim)
         if outcome is not None:
-            outcome.units = ctx.spent
-            outcome.tokens = run_control.spent_tokens(ctx)
-            # Record the number of the run's last write to Redis. An isolated handler writes from
-            # its own process, so keep the number that it reported.
-            outcome.last_write = run_control.last_write(ctx) or outcome.last_write
-            if outcome.has_clean_up is None and run_control.has_steps_left(ctx):
-                outcome.has_clean_up = True
+            run_control.complete_outcome(ctx, outcome)
 
     async def refuse(self, claim: ClaimLike, error: CoordqError) -> TaskOutcome:
         """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
@@ -508,7 +425,9 @@ class Executor:
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._report_failure(run, outcomes.failed(claim, error, error.code), error)
+        return await self._endings.report_failure(
+            run, outcomes.failed(claim, error, error.code), error
+        )
 
     def _mode_of(self, claim: ClaimLike) -> _ExecutionMode | None:
         key = self.handlers.key_of(claim) if self.handlers.shared else claim.handler_name
@@ -532,12 +451,18 @@ class Executor:
             run.claim.secret_defaults = signature.secret_defaults
         try:
             arguments = _bind(handler, run.claim)
+            if details := run.claim.spec.headers.get(DETAILS_HEADER):
+                handler.restore_details(arguments, run.claim.args, details)
         except InvalidArguments as error:
             refused = await self._unreadable(run, error)
-            return await self._report_failure(run, refused, error)
+            return await self._endings.report_failure(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
         journal = run.claim.journal
+        if journal is not None and handler.isolation == "none":
+            with features.loading:
+                from coordq.work.replay.effects.guard import guard_replays
+            guard_replays(module_of(handler))
         if journal is not None and run.earlier_reason:
             run.limit_replay(CLEAN_UP_S)
         elif journal is not None and journal.stopped_at:
@@ -568,11 +493,15 @@ class Executor:
                 await run_control.on_error(run.ctx, error)
             raise
         except (ContinuedAsNew, BaseExceptionGroup) as error:
-            await run_control.on_continue(run.ctx or self._context(run), error)
+            await run_control.on_continue(self.context(run), error)
             value = None
         # Skip the checks in `_returned` if the run was not stopped and has no context or journal.
         is_plain = run.reason is None and run.ctx is None and journal is None
-        return self._succeeded(run, value) if is_plain else await self._returned(run, value)
+        return (
+            self._endings.succeeded(run, value)
+            if is_plain
+            else await self._endings.returned(run, value)
+        )
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
         """Returns the outcome of a run whose arguments fail validation."""
@@ -592,7 +521,7 @@ class Executor:
         ctx = self._context(run)
         if run.handler.isolation == "process":
             return await self._run_isolated(run, ctx)
-        return await self._returned(run, await self._middleware.call(run, ctx, arguments))
+        return await self._endings.returned(run, await self._middleware.call(run, ctx, arguments))
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
         """Runs a handler whose result counts only when a second agent agrees."""
@@ -608,12 +537,12 @@ class Executor:
             last_write = outcome.last_write
         run.reopen()  # Make the run stoppable again, because validation can take a long time.
         run.phase = "rejected"
-        ctx = run.ctx or self._context(run)
+        ctx = self.context(run)
         run_control.take_over(ctx, last_write)
         if not was_saved:
             await run_control.save_pending_result(ctx, body)
-        elif self._context_backend is not None:
-            body = await self._context_backend.load_blob(body)
+        elif self.backend is not None:
+            body = await self.backend.load_blob(body)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
@@ -622,34 +551,17 @@ class Executor:
         result = await self._batcher.join(run, arguments)
         run.phase = result.phase
         if result.error is None:
-            return await self._returned(run, result.value)
-        outcome = await self._raised(run, result.error)
+            return await self._endings.returned(run, result.value)
+        outcome = await self._endings.raised(run, result.error)
         if self.on_failure is None:
             # Drop the traceback in the next loop iteration. Other tasks in the batch may share this
             # error, and must store its traceback first.
             asyncio.get_running_loop().call_soon(drop_tracebacks, result.error)
         return outcome
 
-    async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
-        """Returns the outcome of a handler that has returned."""
-        if run.reason is None and run.claim.journal is not None:
-            await run_control.check_replay(run.ctx or self._context(run))
-        if run.must_stop and not run.returned_before_stop:
-            return await self._stopped(run)
-        if run.suspension is not None:
-            return await self._suspended(run, None)
-        if run.ctx is not None:
-            await run_control.on_return(run.ctx)
-            if arguments := await run_control.next_arguments(run.ctx):
-                return TaskOutcome("continue", run.claim.id, run.claim.fence, arguments)
-        return self._succeeded(run, value)
-
-    def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
-        body = run.handler.dump_result(value)
-        max_bytes = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
-        if len(body) > max_bytes:
-            raise outcomes.result_too_large(run.handler, len(body), max_bytes)
-        return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
+    def context(self, run: Execution) -> Context:
+        """Returns the context of a run, and creates it if the handler needed none."""
+        return run.ctx or self._context(run)
 
     def _context(self, run: Execution, *, reporter: ReporterProtocol | None = None) -> Context:
         """Creates the context of a run, and stores it in `run.ctx`.
@@ -659,7 +571,7 @@ class Executor:
         """
         claim = run.claim
         handler = run.handler
-        backend = self._context_backend
+        backend = self.backend
         default_reporter = self.reporter
         unavailable_reason = ""
         if handler.handles_messages:
@@ -722,7 +634,7 @@ class Executor:
             return False
         # Never cache a clean-up run. Never cache a task that is suspected of causing crashes
         # either, because such tasks must wait for their turn.
-        if claim.crashes >= SUSPECT_CRASHES or claim.stop_reason:
+        if claim.crashes >= CRASHES.SUSPECT or claim.stop_reason:
             return False
         if self.threads.calls.get(claim.key):
             return False
@@ -742,7 +654,7 @@ class Executor:
         run.pause()
         try:
             if isinstance(wait, StepRetry):
-                await self._report_failure(run, outcome, wait.error)
+                await self._endings.report_failure(run, outcome, wait.error)
             await self._add_writes_and_spending(run, run.ctx, outcome)
             # Meanwhile the run may have ended, or the cache may have filled.
             if not self.is_running(claim.key) or not self.may_cache(claim, 0):
@@ -768,243 +680,6 @@ class Executor:
         run.resume(claim)
         return True
 
-    # -- Building task outcomes --------------------------------------------------------------------
-
-    async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
-        """Returns the outcome of a handler that has raised an exception."""
-        is_before_stop = run.earlier_reason and run.reason is None and run.suspension is None
-        if is_before_stop and self._has_failed_in_replay(run, error):
-            return self._postpone_clean_up(run, error)
-        if run.must_stop:
-            if isinstance(error, Exception) and run.clean_up_left_s():
-                _log.error("%s: its clean-up has failed", run, exc_info=error)
-            return await self._stopped(run)
-        if run.suspension is not None:
-            return await self._suspended(run, error)
-        run.mark_ended()
-        run.subprocesses.has_timed_out = subprocesses.is_own_timeout(error)
-        reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
-        outcome = self._error_outcome(run, error, reason)
-        if outcome.kind in ("retry", "failed") and self._stays_held(run, error):
-            fields = claim_fields(run.claim)
-            _log.warning("%s stays held: its replay has failed", run, exc_info=error, extra=fields)
-            return outcomes.still_held(run.claim, may_pass=True)
-        return await self._report_failure(run, outcome, error)
-
-    def _stays_held(self, run: Execution, error: BaseException) -> bool:
-        """Returns whether a held task should stay held after an error, instead of failing.
-
-        True if the error occurred during the replay, before the code was known to match the
-        journal. Every worker tries to replay a held task, and a broken worker must not use up the
-        task's attempts.
-        """
-        return run.is_held and self._has_failed_in_replay(run, error)
-
-    def _postpone_clean_up(self, run: Execution, error: BaseException) -> TaskOutcome:
-        """Postpones a stopped task whose replay failed before it could clean up.
-
-        Redis limits the total delay.
-        """
-        run.mark_ended()
-        fields = claim_fields(run.claim)
-        _log.warning("%s cleans up later: its replay has failed", run, exc_info=error, extra=fields)
-        if run.is_held:
-            return outcomes.still_held(run.claim, may_pass=True)
-        return outcomes.snoozed(run.claim, CLEAN_UP_SNOOZE_S, because="its replay has failed")
-
-    def _has_failed_in_replay(self, run: Execution, error: BaseException) -> bool:
-        # Do not count a crash of the isolated process as a replay failure, because there is no way
-        # to tell how far the replay got.
-        if isinstance(error, outcomes.Crashed):
-            return False
-        return run_control.has_failed_in_replay(run.ctx or self._context(run), error)
-
-    async def _stopped(
-        self, run: Execution, error: asyncio.CancelledError | None = None
-    ) -> TaskOutcome | None:
-        """Returns the outcome of a stopped run, even if its handler ignored the stop."""
-        await run.finish_stop(error)
-        if run.retries_clean_up or run.cannot_replay_for_clean_up:
-            return await self._suspended(run, run.suspension)
-        return await self._outcome_of_stop(run, error)
-
-    async def _outcome_of_stop(  # noqa: C901, PLR0911 - one case for each reason
-        self, run: Execution, error: asyncio.CancelledError | None
-    ) -> TaskOutcome | None:
-        cause: Exception | None = None
-        match run.reason:
-            case stop_reasons.LOST:
-                return None
-            # A shutdown or data loss in Redis is not the task's fault, so neither uses up an
-            # attempt.
-            case stop_reasons.SHUTDOWN:
-                return outcomes.interrupted(run.claim, because=self.shutdown_cause)
-            case stop_reasons.WRITES_LOST:
-                return outcomes.interrupted(run.claim, because="Redis had lost writes of its run")
-            case None | stop_reasons.SUSPENDED if run.suspension is not None:
-                return await self._suspended(run, error or run.suspension)
-            case None:
-                cause = RuntimeError("the handler raised CancelledError without being cancelled")
-                outcome = self._error_outcome(run, cause, "exception")
-            case stop_reasons.TIMEOUT if run.is_trying_held_task:
-                fields = claim_fields(run.claim)
-                _log.warning("%s stays held: its replay has timed out", run, extra=fields)
-                return outcomes.still_held(run.claim, may_pass=True)
-            case stop_reasons.TIMEOUT:
-                timeout = format_duration(run.timeout_ms)
-                cause = TimedOut(f"it ran longer than its timeout of {timeout}")
-                outcome = self._error_outcome(run, cause, "timeout")
-            case stop_reasons.DEADLINE:
-                cause = TotalTimeoutExceeded("its total timeout passed while it ran")
-                outcome = outcomes.failed(run.claim, cause, "deadline")
-            case reason:
-                why = "cancelled while it ran" if reason == stop_reasons.CANCELLED else reason
-                if run.cancellation is not None and run.cancellation.is_overdue:
-                    why += "; it has not cleaned up in time"
-                outcome = outcomes.cancelled(run.claim, why)
-        if run.must_stop and run.reason not in {stop_reasons.TIMEOUT, stop_reasons.SUSPENDED}:
-            outcome.has_clean_up = await self._has_clean_up_left(run)
-        if run.is_newly_stopped and outcome.has_clean_up:
-            # Do not report a failure yet. That happens after the task's clean-up run.
-            return outcome
-        return await self._report_failure(run, outcome, cause)
-
-    async def _has_clean_up_left(self, run: Execution) -> bool | None:
-        """Returns whether a stopped run may have unfinished clean-up steps.
-
-        Returns None if the run cannot have steps.
-        """
-        backend = self._context_backend
-        if backend is None or not isinstance(run.claim, Claim):
-            return None
-        cancellation = run.cancellation
-        if cancellation is None:  # The run was stopped before its context was created.
-            return await backend.has_steps(run.claim) if run.claim.has_journal else None
-        if cancellation.is_overdue:
-            # The time allowed for clean-up steps has run out. There are two cases:
-            # - This is the run that was interrupted. Return False, so that the task does not get
-            #   more time through a separate clean-up run.
-            # - This is already a clean-up run. Return True, so that the stored error reports the
-            #   clean-up as incomplete.
-            return not run.is_newly_stopped
-        if cancellation.has_steps_left():
-            return True
-        is_in_thread = not run.handler.is_async and bool(self.threads.calls.get(run.claim.key))
-        # Determine whether the handler has run its `except` and `finally` blocks. Assume not if it
-        # was abandoned, is still running in a thread, or ran in an isolated process that may have
-        # been killed. An unfinished replay may not even have reached the `try`.
-        has_unwound = (
-            run.is_current
-            and not is_in_thread
-            and run.handler.isolation == "none"
-            and not cancellation.is_replaying()
-        )
-        return not has_unwound and await backend.has_steps(run.claim)
-
-    async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
-        """Returns the outcome of a suspended run, even if the handler caught `Suspended`.
-
-        Args:
-            error: What the handler raised, or None if it returned.
-        """
-        wait = run.suspension
-        assert wait is not None
-        assert run.ctx is not None
-        run.mark_ended()
-        if isinstance(wait, JournalMismatch):
-            # Log a warning only when the task first becomes held. Every worker later tries to
-            # replay a held task, so log those mismatches as INFO to avoid repeating the warning.
-            level = logging.INFO if run.is_held else logging.WARNING
-            message = printable(str(wait.error))
-            _log.log(level, "%s is held: %s", run, message, extra=claim_fields(run.claim))
-            return outcomes.held(run.claim, wait)
-        if isinstance(wait, WaitRefused):
-            outcome = self._error_outcome(run, wait.error, "exception")
-            return await self._report_failure(run, outcome, wait.error)
-        # Detect whether the handler caught `Suspended` instead of letting it propagate. The signs:
-        # - The handler returned, so `error` is None.
-        # - The handler raised an `Exception`. `Suspended` is only a `BaseException`.
-        # - `MiddlewareChain` noticed, and raised `Suspended` again with a `__cause__`.
-        was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
-        if run.is_paused and run_control.note_given_up_wait(run.ctx):
-            _log.warning("%s is replayed: it cancelled a wait. Use the wait's timeout= option", run)
-        elif was_caught:
-            _log.warning(
-                "%s: it caught the exception that suspends it, so its result is ignored", run
-            )
-        outcome = outcomes.of_wait(run.claim, wait)
-        if isinstance(wait, StepRetry):
-            was_reported = run.is_paused
-            return outcome if was_reported else await self._report_failure(run, outcome, wait.error)
-        if run.handler.hooks.has_run_hooks:
-            await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
-        return outcome
-
-    def _error_outcome(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
-        return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
-
-    async def _report_failure(
-        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
-    ) -> TaskOutcome:
-        """Logs a failure, and calls the hooks for an outcome that is about to be reported."""
-        if cause is None or outcome.kind not in ("retry", "failed"):
-            return outcome
-        error = outcomes.attempt_error(outcome, cause)
-        _log_failure(run, outcome, error)
-        if self.on_failure is not None:
-            self.on_failure(run.claim, outcome, cause)
-        hooks = run.handler.hooks
-        if not hooks.has_run_hooks:
-            return outcome
-        run.make_final()
-        ctx = run.ctx or self._context(run)
-        will_retry = outcome.kind == "retry"
-        await self._middleware.notify(hooks, "on_error", ctx, error=error, will_retry=will_retry)
-        if will_retry:
-            delay = outcome.delay_ms / 1000
-            await self._middleware.notify(hooks, "on_retry", ctx, error=error, delay=delay)
-        return outcome
-
-
-def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> None:
-    """Logs a failed attempt: as an error if it was the last one, else as a warning."""
-    claim = run.claim
-    _, cause, frames = error.exc_info
-    level = logging.ERROR
-    consequence = "no retry"
-    if outcome.kind == "retry":
-        level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
-        consequence = f"retry in {format_duration(outcome.delay_ms)}"
-    attempt = f"on attempt {claim.attempt} of {outcomes.attempts_of(claim, run.handler)}"
-    hint = ""
-    if "step" in error:
-        attempt = f"in step {error['step']!r} on attempt {error['attempt']}"
-    if outcome.is_of_step:
-        attempt += f" of {error['max_attempts']}"
-        hint = _FIRST_STEP_RETRY if error["attempt"] == 1 else ""
-    # Create the logger here instead of at import. The application may call `dictConfig` at startup,
-    # which disables all loggers that exist by then.
-    logger = logging.getLogger(TASK_LOGGER)
-    logger.addFilter(logs.add_trace_fields)
-    logger.addFilter(logs.mask_record)
-    logger.log(
-        level,
-        "%s failed %s, %s: %s%s",
-        str(run),
-        attempt,
-        consequence,
-        printable(f"{error['type']}: {error['message']}"),
-        hint,
-        exc_info=error.exc_info if frames and level > logging.INFO else None,
-        extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
-    )
-
-
-def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> HandlerTable:
-    if isinstance(agents, Mapping):
-        return HandlerTable(agents.values())
-    return HandlerTable(handler for agent in agents for handler in handlers_and_listeners(agent))
-
 
 def _bind(handler: Handler, claim: ClaimLike) -> dict[str, Any]:
     """Parses and validates a claim's arguments for its handler.
@@ -1018,6 +693,8 @@ def _bind(handler: Handler, claim: ClaimLike) -> dict[str, Any]:
     try:
         return handler.bind_json(claim.args)
     except InvalidArguments:
+        with features.loading:
+            from coordq.work.values import ambiguous_values
         header = claim.spec.headers.get(ambiguous_values.HEADER)
         if header is None:
             raise

@@ -16,16 +16,16 @@ from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
+from coordq.work.journal.api import get_journal
+from coordq.work.journal.saved_state import read_saved_state
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.calls.task_data import get_checkpoints
-from coordq.work.tasks.journal.api import get_journal
-from coordq.work.tasks.journal.saved_state import read_saved_state
 from coordq.work.tasks.resolve_inputs import InputResolver, Records, resolve
 from coordq.work.tasks.result_refs import INPUTS_PREFIX
 from coordq.work.tasks.shards.api import flush_outboxes
+from coordq.work.values.blob_reference import MARK
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from coordq.base.durations import format_duration
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import DependencyContainer
-from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
+from coordq.work.replay.inspection.loop_watch import LoopWatch
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, ControlException
 from coordq.work.worker.child.containment.run_threads import RunThreads
 from coordq.work.worker.child.containment.thread_pool import ReservedThread
@@ -95,16 +95,6 @@ class MiddlewareChain:
         # Run a sync handler and its dependencies in the same thread. A database session or
         # transaction may work only in the thread that opened it.
         thread = None if run.handler.is_async else ReservedThread()
-        try:
-            return await self._open_call_and_close(run, ctx, arguments, thread)
-        finally:
-            if thread is not None:
-                thread.release()
-
-    async def _open_call_and_close(
-        self, run: Execution, ctx: Context, arguments: dict[str, Any], thread: ReservedThread | None
-    ) -> Any:
-        graph = run.handler.signature.dependency_graph
         in_thread = partial(self._threads.call_in, thread)
         stack = AsyncExitStack()
         try:
@@ -115,9 +105,13 @@ class MiddlewareChain:
         except BaseException as error:
             await self._close_dependencies(run, stack, error)
             raise
-        run.phase = "dependency"
-        await self._close_dependencies(run, stack, None)
-        return value
+        else:
+            run.phase = "dependency"
+            await self._close_dependencies(run, stack, None)
+            return value
+        finally:
+            if thread is not None:
+                thread.release()
 
     async def _close_dependencies(
         self, run: Execution, stack: AsyncExitStack, error: BaseException | None

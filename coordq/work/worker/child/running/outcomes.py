@@ -26,16 +26,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.json_fields import read_json
-from coordq.errors import (
-    CoordqError,
-    PayloadTooLarge,
-    Refused,
-)
+from coordq.errors import CoordqError, PayloadTooLarge, Refused
 from coordq.work.handlers.middleware import AttemptError
-from coordq.work.handlers.replay.errors.final_errors import causes, is_final, unrepairable_cause
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.process.main_process import UNKNOWN_EXIT
-from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.replay.errors.final_errors import causes, is_final, unrepairable_cause
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
@@ -60,6 +55,7 @@ from coordq.work.tasks.stored_error import (
     stored_message,
 )
 from coordq.work.tasks.stored_waits import dump_wait
+from coordq.work.values.blob_reference import VALUE_MAX
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
 from coordq.work.handlers import run_control
-from coordq.work.tasks.journal.model import SPAWN, Entry
-from coordq.work.tasks.values.secret_arguments import with_header
+from coordq.work.journal.model import SPAWN, Entry
+from coordq.work.values.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context

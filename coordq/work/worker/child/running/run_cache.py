@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
@@ -24,13 +24,11 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
-from coordq.work.tasks.calls import run_cache as calls
+from coordq.work.journal import run_cache_calls as calls
+from coordq.work.journal.run_cache_calls import WaitAnswer
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.calls.run_cache import WaitAnswer
 from coordq.work.tasks.control_exceptions import Suspended
-
-T = TypeVar("T")
 
 WAIT_MAX_S: Final = 10.0
 """How long a waiting run stays cached.
@@ -216,7 +214,7 @@ class RunCache:
         for key in by_key if leaving is None else leaving:
             by_key[key].evict()
 
-    async def _ask(self, call: Call[T]) -> T | None:
+    async def _ask[T](self, call: Call[T]) -> T | None:
         """Sends a Redis call, and returns None if it fails.
 
         A failure is harmless, because the task is then replayed instead of resumed from memory.

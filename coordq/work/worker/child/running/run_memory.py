@@ -14,7 +14,7 @@ from typing import Final
 
 from coordq.base.handler_state import current_claims
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, without_data
-from coordq.work.tasks.values.secret_arguments import secrets_of
+from coordq.work.tasks.claim_secrets import secrets_of
 
 SMALL_BYTES: Final = 16 * 1024
 """The size up to which a finished run's arguments are not worth freeing explicitly."""

@@ -1,7 +1,7 @@
 """The reasons for which a run is told to stop, and what each reason means for its task.
 
 *Clean-up steps* are the steps that a stopped handler runs to undo its work; see
-`handlers/replay/errors/cancellation.py`.
+`replay/errors/cancellation.py`.
 
 - `cancelled`: The task was cancelled. Its clean-up steps run. Any unknown reason means the same.
 - `deadline`: The total timeout has passed. The task cleans up and becomes a dead letter.

@@ -3,7 +3,7 @@
 `TaskConsumer` passes each claim to `TaskRunner.start`, with a function that commits the outcome.
 The runner loads the task's inputs, has the executor run the handler, and stores the result
 separately if it is large. Tasks that are suspected of causing crashes start in turns; see
-`suspect_turns.py`.
+`suspects.py`.
 
 Every claim ends with an outcome that is sent to Redis. If the worker could not renew the lease,
 that outcome normally releases the task. Redis rejects the release if another worker has claimed the
@@ -19,7 +19,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol
@@ -28,32 +28,31 @@ from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.codes import END_NOTICE
+from coordq.engine.codes import CRASHES, END_NOTICE
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
-from coordq.work.handlers.replay.identity import running_task
 from coordq.work.process.redis_outages import call_until_answered
+from coordq.work.replay.identity import running_task
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
-from coordq.work.tasks.options.spec import SUSPECT_CRASHES
-from coordq.work.tasks.values.payload import PAYLOAD_MAX
+from coordq.work.values.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
-from coordq.work.worker.child.claiming.suspect_turns import POLL_S, SuspectTurns
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
-from coordq.work.worker.child.reporting.unset_limits import UnsetLimitCheck
 from coordq.work.worker.child.running import outcomes
 from coordq.work.worker.child.running.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.child.running.run_cache import RunCache
 from coordq.work.worker.child.running.stop_reasons import LOST
+from coordq.work.worker.child.running.suspects import Suspects
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 
 INPUTS_RETRY_S: Final = 5.0
 """How long a task is postponed if its inputs cannot be loaded."""
 OVERDUE_POLL_S: Final = 0.5
 """How often Redis is asked to stop a running task whose total timeout has passed."""
+COMMIT_POLL_S: Final = 0.01
 KILL_GRACE_S: Final = 2.0
 """How long past its timeout a handler may block the loop before the parent kills the child."""
 SLICE_S: Final = 0.004
@@ -62,6 +61,8 @@ SLICE_MAX: Final = 1024
 """The maximum number of handlers that `StartPacer` starts in one event loop iteration."""
 
 _log = logging.getLogger("coordq.worker")
+
+HANDLER_NAME: Final = attrgetter("handler_name")
 
 Commit = Callable[[ActiveClaim, TaskOutcome], None]
 
@@ -79,52 +80,35 @@ class TaskExecutorProtocol(Protocol):
         """Ends a claim whose arguments cannot be loaded, or whose result cannot be stored."""
 
 
+@dataclass(eq=False, repr=False)
 class TaskRunner:
     """Starts, cancels and finishes the runs of one child process."""
 
-    def __init__(
-        self,
-        slots: Slots,
-        claim_table: SharedClaimTable,
-        *,
-        executor: TaskExecutorProtocol,
-        reporter: ProgressReporter,
-        engine: AsyncEngine,
-        timeouts_ms: Mapping[str, int],
-        delays_s: Mapping[str, float],
-        times: TimeAccounting,
-        agent_counters: AgentCounterTable,
-        on_failure: Callable[[BaseException], None],
-        processes: int = 1,
-        max_cached_runs: int = 0,
-        handler_key: Callable[[Claim], str] | None = None,
-    ) -> None:
-        self._tasks = BackgroundTasks(on_failure)
-        self._main_task = asyncio.current_task()
-        self._slots = slots
-        self._claim_table = claim_table
-        self._executor = executor
-        self._reporter = reporter
-        self._engine = engine
-        self._input_loader = InputLoader(engine)
-        self._unset_limits = UnsetLimitCheck(engine, self._tasks)
-        self._handler_key: Callable[[Claim], str] = handler_key or attrgetter("handler_name")
-        """Returns a claim's key in the timeout, delay and counter tables. See `HandlerTable`."""
-        self._timeouts_ms = timeouts_ms
-        self._delays_s = delays_s
-        """For each handler, how long a task may wait for its batch to fill.
+    slots: Slots
+    claim_table: SharedClaimTable
+    executor: TaskExecutorProtocol
+    reporter: ProgressReporter
+    engine: AsyncEngine
+    timeouts_ms: Mapping[str, int]
+    delays_s: Mapping[str, float]
+    """For each handler, how long a task may wait for its batch to fill.
 
-        This wait does not count towards the task's timeout.
-        """
-        self._times = times
-        self._agent_counters = agent_counters
-        self.suspect_turns = SuspectTurns(
-            claim_table.get(CounterField.SUSPECT_FILE),
-            slots=slots.size * processes,
-            tasks=self._tasks,
-        )
+    This wait does not count towards the task's timeout.
+    """
+    times: TimeAccounting
+    agent_counters: AgentCounterTable
+    on_failure: Callable[[BaseException], None]
+    suspects: Suspects
+    max_cached_runs: int = 0
+    handler_key: Callable[[Claim], str] = HANDLER_NAME
+    """Returns a claim's key in the timeout, delay and counter tables. See `HandlerTable`."""
+
+    def __post_init__(self) -> None:
+        self._tasks = BackgroundTasks(self.on_failure)
+        self._main_task = asyncio.current_task()
+        self._input_loader = InputLoader(self.engine)
         self.cache = RunCache(
-            engine, max_cached_runs, active_claims=slots.active, end_claim=self._end_cached_claim
+            self.engine, self.max_cached_runs, self.slots.active, self._end_cached_claim
         )
         self._resumed: dict[object, ActiveClaim] = {}
         """The latest claim of each run that has resumed, by its asyncio task."""
@@ -146,13 +130,11 @@ class TaskRunner:
         self.started += 1
         if claim.spec.name != END_NOTICE.NAME:
             self.tasks_started += 1
-        if claim.spec.limits:
-            self._unset_limits.check(claim.spec)
-        active = self._slots.add(claim)
+        active = self.slots.add(claim)
         active.commit = commit
         if claim.unreadable:
             self._fail_unreadable(active, claim.unreadable)
-        elif claim.crashes >= SUSPECT_CRASHES:
+        elif claim.crashes >= CRASHES.SUSPECT:
             active.task = self._tasks.start(self._run_suspect(active))
             self._release_if_cancelled(active)
         elif needs_inputs(claim):
@@ -184,7 +166,7 @@ class TaskRunner:
         claims = claimed.claims
         if claimed.waited_ms < 0:
             return
-        self._times.add_waits(len(claims), claimed.waited_ms)
+        self.times.add_waits(len(claims), claimed.waited_ms)
         if metrics.records_runs:
             middle = (len(claims) - 1) // 2
             queue = claims[middle].queue
@@ -219,7 +201,7 @@ class TaskRunner:
             active.claim.stored_args = claim.args
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
-                self._finish(active, await self._executor.refuse(claim, error))
+                self._finish(active, await self.executor.refuse(claim, error))
                 return
             if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
                 self._fail_unreadable(active, str(error))
@@ -236,11 +218,11 @@ class TaskRunner:
     def _mark_running(self, active: ActiveClaim) -> None:
         active.waiting = False
         deadline_ns = self._deadline_ns(active.claim)
-        self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
+        self.slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
         """Releases a claim without running it, because the child is draining or at `max_tasks`."""
-        active = self._slots.add(claim)
+        active = self.slots.add(claim)
         active.commit = commit
         self._finish(active, None)
 
@@ -256,21 +238,21 @@ class TaskRunner:
             # stop running handlers.
             active.task.cancel()
         else:
-            self._executor.cancel(active.claim.key, reason)
+            self.executor.cancel(active.claim.key, reason)
 
     def cancel_all(
         self, reason: str, *, where: Callable[[ActiveClaim], bool] = lambda _: True
     ) -> None:
         """Tells all handlers to stop, or those for which `where` is true."""
-        for active in list(self._slots.active.values()):
+        for active in list(self.slots.active.values()):
             if where(active):
                 self.cancel(active, reason)
 
     def write_counters(self) -> None:
         """Writes the counters into the claim table."""
-        self._claim_table.put(CounterField.SUCCEEDED, self._succeeded)
-        self._claim_table.put(CounterField.FAILED, self._failed)
-        self._claim_table.put(CounterField.RUNNING, len(self._slots.active))
+        self.claim_table.put(CounterField.SUCCEEDED, self._succeeded)
+        self.claim_table.put(CounterField.FAILED, self._failed)
+        self.claim_table.put(CounterField.RUNNING, len(self.slots.active))
 
     def write_times(self) -> None:
         """Writes the timings and the per-agent counters into the claim table.
@@ -278,23 +260,23 @@ class TaskRunner:
         Call this before `write_counters`, so that the parent sees the duration of every run that it
         counts as ended.
         """
-        claims = self._slots.active.values()
+        claims = self.slots.active.values()
         start_times = (active.started_at for active in claims if active.started_at)
-        self._times.write(self._claim_table, start_times)
-        handler_keys = (self._handler_key(active.claim) for active in claims)
-        self._agent_counters.write(self._claim_table, handler_keys)
+        self.times.write(self.claim_table, start_times)
+        handler_keys = (self.handler_key(active.claim) for active in claims)
+        self.agent_counters.write(self.claim_table, handler_keys)
 
     async def _run_suspect(self, active: ActiveClaim) -> None:
         """Runs a task that is suspected of causing crashes, when its turn has come."""
         claim = active.claim
         try:
-            suspicion = await self._engine.run(get_suspicion(claim.id))
+            suspicion = await self.engine.run(get_suspicion(claim.id))
         except CoordqError as error:
             _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
             self._postpone_suspect(active, str(error))
             return
         record = partial(self._record_suspect, active)
-        turn = self.suspect_turns.turn(
+        turn = self.suspects.turn(
             record,
             shared_crashes=suspicion.shared_crashes,
             started_ms=suspicion.started_ms,
@@ -311,15 +293,15 @@ class TaskRunner:
                 # before the commit. Skip this if the handler has cancelled the child's main asyncio
                 # task, because the handler is then the cause of the coming crash.
                 if not (self._main_task and self._main_task.cancelling()):
-                    self._slots.set_phase(active, ClaimPhase.WAITING)
+                    self.slots.set_phase(active, ClaimPhase.WAITING)
             # Redis considers the suspect to be running until its outcome is committed.
-            while claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
-                await asyncio.sleep(POLL_S)
+            while claim.key in self.slots.active:  # noqa: ASYNC110 - others need no event
+                await asyncio.sleep(COMMIT_POLL_S)
 
     async def _record_suspect(self, active: ActiveClaim, is_alone: bool) -> None:  # noqa: FBT001 - see RecordStart
         """Tells Redis that a suspect runs, and whether it runs alone."""
         call = start_suspect(active.claim.key, is_alone=is_alone)
-        is_held = await call_until_answered(self._engine, call, log=_log)
+        is_held = await call_until_answered(self.engine, call, log=_log)
         if not active.waiting:
             return
         if is_held is None:
@@ -332,7 +314,7 @@ class TaskRunner:
             reason = f"it could not be started: {cause}"
             self._finish(active, outcomes.snoozed(active.claim, INPUTS_RETRY_S, because=reason))
 
-    async def _run(self, active: ActiveClaim) -> None:  # noqa: C901 - calls would cost time
+    async def _run(self, active: ActiveClaim) -> None:
         """Runs the handler, sends its remaining output, and commits its outcome."""
         outcome = None
         if active.reason:  # The run was stopped before it started.
@@ -341,7 +323,7 @@ class TaskRunner:
         self._start_timing(active)
         failure: BaseException | None = None
         try:
-            outcome = await self._executor.run(active.claim)
+            outcome = await self.executor.run(active.claim)
         except (asyncio.CancelledError, GeneratorExit, Exception) as error:
             if isinstance(error, GeneratorExit) and running_task() is not active.task:
                 raise  # The garbage collector is closing an abandoned run.
@@ -358,8 +340,8 @@ class TaskRunner:
             return
         self._stop_timing(active)
         # Send progress and log lines first, so that Redis has them before the task is seen to end.
-        if self._reporter.pending(claim.key):
-            await self._reporter.flush(claim.key)
+        if self.reporter.pending(claim.key):
+            await self.reporter.flush(claim.key)
         inline_max = DECODED_MAX if claim.spec.conditions else PAYLOAD_MAX
         if outcome is not None and len(outcome.body) > inline_max and outcome.kind == "succeeded":
             self._release_if_cancelled(active)
@@ -375,16 +357,16 @@ class TaskRunner:
     def _stop_timing(self, active: ActiveClaim) -> None:
         active.took_s = clock.monotonic() - active.started_at
         active.started_at = 0.0
-        self._times.add_run(active.took_s)
+        self.times.add_run(active.took_s)
 
     def _end_cached_claim(self, claim: Claim, outcome: TaskOutcome) -> None:
         """Commits the outcome that suspends a task whose handler stays in the run cache."""
-        active = self._slots.active[claim.key]
+        active = self.slots.active[claim.key]
         active.is_cached = True
         self._stop_timing(active)
 
         async def report() -> None:
-            await self._reporter.flush(claim.key)
+            await self.reporter.flush(claim.key)
             self._finish(active, outcome)
 
         self._tasks.start(report())
@@ -399,26 +381,26 @@ class TaskRunner:
         # Repeat until a heartbeat reply tells this worker to stop the run.
         while not active.reason:
             with suppress(CoordqError):  # an outage is reported elsewhere
-                await self._engine.run(promote_due(shard_of(active.claim.id)))
+                await self.engine.run(promote_due(shard_of(active.claim.id)))
             await asyncio.sleep(OVERDUE_POLL_S)
 
     async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome:
         """Stores a large result, waiting indefinitely if the blob store is unavailable."""
         active.waiting = True
-        self._slots.set_phase(active, ClaimPhase.WAITING)
+        self.slots.set_phase(active, ClaimPhase.WAITING)
         try:
             with features.loading:
                 from coordq.work.flows.large_results import store_result
-            return await store_result(self._engine, active.claim, outcome)
+            return await store_result(self.engine, active.claim, outcome)
         except InvalidInput as error:
-            instead = await self._executor.refuse(active.claim, error)
+            instead = await self.executor.refuse(active.claim, error)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             _log.error("task %s: storing its result failed: %s", outcome.id, error)
             reason = f"its result could not be stored: {error}"
             instead = outcomes.snoozed(active.claim, INPUTS_RETRY_S, because=reason)
         return replace(instead, units=outcome.units, tokens=outcome.tokens)
 
-    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None) -> None:  # noqa: C901 - calls would cost time
+    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None) -> None:
         """Records an outcome in the statistics, and commits it.
 
         If `outcome` is None, the task is returned to its queue.
@@ -432,12 +414,12 @@ class TaskRunner:
             outcome = _released(active, because=outcomes.SHUTTING_DOWN)
         if outcome.kind == "succeeded":
             self._succeeded += 1
-            counters = self._agent_counters[self._handler_key(active.claim)]
+            counters = self.agent_counters[self.handler_key(active.claim)]
             counters.succeeded += 1
             counters.worked_s += active.took_s
         elif outcome.kind in {"failed", "retry"}:
             self._failed += 1
-            counters = self._agent_counters[self._handler_key(active.claim)]
+            counters = self.agent_counters[self.handler_key(active.claim)]
             counters.failed += 1
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:
@@ -458,10 +440,10 @@ class TaskRunner:
         If the child's event loop is blocked after that time, the parent kills the child. The time
         is in monotonic nanoseconds, and 0 means never.
         """
-        timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(self._handler_key(claim), 0)
+        timeout_ms = claim.spec.timeout_ms or self.timeouts_ms.get(self.handler_key(claim), 0)
         if not timeout_ms:
             return 0
-        late_s = self._delays_s.get(self._handler_key(claim), 0.0) + KILL_GRACE_S
+        late_s = self.delays_s.get(self.handler_key(claim), 0.0) + KILL_GRACE_S
         return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
 
 
@@ -513,7 +495,11 @@ class StartPacer:
 
     def _start_slice(self) -> None:
         if self._began:
-            self._adapt(clock.monotonic() - self._began)
+            took_s = clock.monotonic() - self._began
+            if took_s > SLICE_S:
+                self._slice = max(1, self._slice // 2)
+            elif took_s < SLICE_S / 4:
+                self._slice = min(SLICE_MAX, self._slice * 2)
         if not self._queue:
             self._scheduled = False
             self._began = 0.0
@@ -525,9 +511,3 @@ class StartPacer:
         # Start the next group of handlers in the next loop iteration, after this group has had a
         # turn to run.
         asyncio.get_running_loop().call_soon(self._start_slice)
-
-    def _adapt(self, took_s: float) -> None:
-        if took_s > SLICE_S:
-            self._slice = max(1, self._slice // 2)
-        elif took_s < SLICE_S / 4:
-            self._slice = min(SLICE_MAX, self._slice * 2)

@@ -44,7 +44,7 @@ class AgentVersion:
         self.digest = short_hash(repr(self.entries).encode())
         self._modules = set(map(module_of, agent.handlers.values()))
 
-    def replaces(self, name: str, declaration: bytes) -> bool:
+    def replaces(self, name: str, declaration: str) -> bool:
         """Returns whether this version of the agent supersedes an older catalog entry for a task.
 
         Returns True in three cases:
@@ -140,15 +140,12 @@ class CatalogPublisher:
             for call in calls.add_tasks(version.digest, version.entries):
                 await self._engine.run(call)
         for stopped in state.stopped_versions:
-            await self._remove_replaced(stopped, version)
-
-    async def _remove_replaced(self, stopped: str, version: AgentVersion) -> None:
-        key = keys.catalog_tasks(keys.root(self._engine.namespace, 0), stopped)
-        tasks = await scan_pairs(self._engine, 0, "HSCAN", key)
-        replaced = [name for name, text in tasks.items() if version.replaces(name, text)]
-        self._removed_names.update(replaced)
-        for call in calls.remove_tasks(stopped, replaced):
-            await self._engine.run(call)
+            key = keys.catalog_tasks(keys.root(self._engine.namespace, 0), stopped)
+            tasks = await scan_pairs(self._engine, 0, "HSCAN", key)
+            replaced = [name for name, text in tasks.items() if version.replaces(name, text)]
+            self._removed_names.update(replaced)
+            for call in calls.remove_tasks(stopped, replaced):
+                await self._engine.run(call)
 
     async def _remove_from_shards(self) -> None:
         """Deletes each shard's copy of the declared options of tasks that left the catalog."""

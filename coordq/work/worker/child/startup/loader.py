@@ -2,13 +2,7 @@
 
 A *target* is a file, a folder or a module. A file or module may be followed by `:object`.
 
-As with `python -m`, the current folder is importable. A file is imported under the name that its
-application uses, so `myapp/tasks.py` becomes `myapp.tasks`. This keeps it from being imported
-twice.
-
-Some files have no such name, or have the name of a library. They are imported inside a generated
-*private package*, which is named after their folder. As a result, a user's `redis.py` does not
-shadow the library, two folders can each have an `echo.py`, and relative imports work.
+`module_names.py` decides under which name a file is imported.
 
 A target that cannot be loaded raises InvalidInput (invalid-agent) with the file, line and cause. A
 failed load removes the target's modules and restores `sys.path`.
@@ -26,8 +20,8 @@ import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec, spec_from_file_location
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -35,15 +29,17 @@ from typing import TYPE_CHECKING, Final
 
 import coordq
 from coordq.base import features, settings
-from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
 from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, invalid_agent, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.handlers.default_client import check_worker_address, configured_options
+from coordq.work.replay.files.databases import watch_sqlite
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
+from coordq.work.worker.child.startup.declaration_checks import check_declarations
+from coordq.work.worker.child.startup.module_names import add_to_path, module_name
 
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
@@ -55,9 +51,6 @@ The limits are needed because a target may be a huge folder, such as `/`.
 DJANGO_TARGET: Final = "django"
 """The target that stands for all agents of a Django project."""
 
-_IMPORTED_LATER: Final = ("cronsim", "pydantic", "redis", "tenacity")
-"""Libraries that a worker imports lazily, and that the application's files must not shadow."""
-_RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
 _HANDLER_DECORATOR: Final = re.compile(rb"^@[\w.]+\.(task|on)\b", re.MULTILINE)
 _SUGGESTED_FILES_MAX: Final = 10
 
@@ -124,12 +117,17 @@ def load(targets: Sequence[str]) -> list[Agent]:
     """
     if not targets:
         raise invalid_agent("nothing to load: name a file, a folder or a module.", target="")
+    watch_sqlite()  # The application may open a connection when it is imported.
     modules_before = set(sys.modules)
     path_before = list(sys.path)
     settings_before = settings.current_values()
     parsed = [_parse(text) for text in targets]
     try:
-        _extend_path(parsed)
+        importlib.invalidate_caches()  # the finder's listing may miss a file written a moment ago
+        files = [file for target in parsed for file in target.files]
+        for root in (Path.cwd(), *(target.root for target in parsed)):
+            if root is not None:
+                add_to_path(root, files)
         _import_calling_script()
         project = settings.django_settings_module()
         if project and find_spec("django"):
@@ -146,7 +144,11 @@ def load(targets: Sequence[str]) -> list[Agent]:
             _warn_of_skipped_files(target)
         return distinct_agents(agents)
     except BaseException:
-        _forget(modules_before, parsed)
+        # Remove the targets' new modules, so that a retry imports them again.
+        folders = {target.folder for target in parsed}
+        for name in sys.modules.keys() - modules_before:
+            if name.startswith(APP) or any(_is_in(sys.modules[name], folder) for folder in folders):
+                del sys.modules[name]
         sys.path[:] = path_before
         raise
 
@@ -245,14 +247,6 @@ def _load_error(text: str, cause: str) -> InvalidInput:
 
 
 # -- Importing the application's modules -----------------------------------------------------------
-
-
-def _extend_path(targets: Sequence[_Target]) -> None:
-    importlib.invalidate_caches()  # the finder's listing may miss a file written a moment ago
-    files = [file for target in targets for file in target.files]
-    for root in (Path.cwd(), *(target.root for target in targets)):
-        if root is not None:
-            add_to_path(root, files)
 
 
 def _import_calling_script() -> None:
@@ -371,14 +365,6 @@ def _import_module(target: _Target) -> ModuleType:
         raise _load_error(target.text, f"there is no file, folder or module of this name in {here}")
     with _explain_import_errors(target.text, place):
         return importlib.import_module(target.module)
-
-
-def _forget(before: set[str], targets: Sequence[_Target]) -> None:
-    """Removes the targets' modules that are not in `before`, so that a retry imports them again."""
-    folders = {target.folder for target in targets}
-    for name in sys.modules.keys() - before:
-        if name.startswith(APP) or any(_is_in(sys.modules[name], folder) for folder in folders):
-            del sys.modules[name]
 
 
 # -- Explaining import errors ----------------------------------------------------------------------
@@ -505,7 +491,7 @@ def _short(file: str) -> str:
 
 
 def distinct_agents(agents: list[Agent]) -> list[Agent]:
-    """Returns each agent once. Raises InvalidInput if unrelated tasks have the same name."""
+    """Returns each agent once. Raises InvalidInput if one worker cannot run them as declared."""
     unique = list({id(agent): agent for agent in agents}.values())
     by_name: dict[str, list[Handler]] = {}
     for agent in unique:
@@ -514,6 +500,7 @@ def distinct_agents(agents: list[Agent]) -> list[Agent]:
                 if not _is_same_task(other, handler):
                     raise _clash(other, handler)
             by_name[handler.name].append(handler)
+    check_declarations(unique)
     return unique
 
 
@@ -600,96 +587,3 @@ def _is_source(folder: str, name: str) -> bool:
     if name in {"__pycache__", "node_modules"} or name.startswith("."):
         return False
     return not Path(folder, name, "pyvenv.cfg").exists()
-
-
-def add_to_path(root: Path, files: Sequence[Path]) -> None:
-    """Prepends a folder to `sys.path`, or appends it if it would shadow a library.
-
-    The folder would shadow a library if one of its modules has the name of a standard library
-    module, an imported module or a module that the worker imports lazily. The same applies if one
-    of the target `files` has the name of any installed module.
-    """
-    if str(root) in sys.path:
-        return
-    names = {file.stem for file in root.glob("[!_]*.py")}
-    names.update(file.parent.name for file in root.glob("*/__init__.py"))
-    library_names = {*sys.stdlib_module_names, *sys.modules, *_IMPORTED_LATER}
-    target_names = {file.stem for file in files if file.parent == root}
-    possible_clashes = (names & library_names) | target_names
-    hides_library = any(_folder_of(name) not in (None, root) for name in possible_clashes)
-    if hides_library:
-        sys.path.append(str(root))
-    else:
-        sys.path.insert(0, str(root))
-
-
-def module_name(file: Path, root: Path | None) -> str:
-    """Returns the module name under which to import a file.
-
-    If possible, this is its dotted path from `root`, such as `myapp.tasks`. Otherwise the file is
-    placed in a generated package, as the module docstring explains.
-    """
-    last = () if file.stem == "__init__" else (file.stem,)
-    if root is not None:
-        parts = (*file.parent.relative_to(root).parts, *last)
-        needs_package = file.parent == root and _has_relative_imports(root)
-        if parts and not needs_package and _folder_of(parts[0]) == root:
-            return ".".join(parts)
-    package = APP + short_hash(os.fsencode(file.parent))
-    entry = str(file.parent / package)
-    if entry not in sys.path:
-        sys.path.append(entry)
-    return ".".join((package, *last))
-
-
-def _folder_of(name: str) -> Path | None:
-    """Returns the folder in which `import name` finds its module.
-
-    Returns None if there is no such module, and an empty path for a module without a file.
-    """
-    try:
-        spec = None if "." in name else find_spec(name)
-    except ValueError:  # The module is already imported, but has no spec.
-        return Path()
-    if spec is None:
-        return None
-    file = spec.origin if spec.has_location else None
-    package_folders = spec.submodule_search_locations or ()
-    place = next(iter(package_folders), file)
-    return Path(place).parent.resolve() if place else Path()
-
-
-def _has_relative_imports(folder: Path) -> bool:
-    for file in folder.glob("*.py"):
-        with suppress(OSError):
-            if _RELATIVE_IMPORT.search(file.read_bytes()):
-                return True
-    return False
-
-
-class _PrivatePackageFinder:
-    """An import finder for private packages, which wrap files that have no importable name.
-
-    Each private package is registered on `sys.path` as `<folder>/<package name>`. That path does
-    not exist on disk, so other finders ignore it.
-
-    Processes that `multiprocessing` spawns can import these packages too. They inherit `sys.path`,
-    and get this finder when they import the main module.
-    """
-
-    @staticmethod
-    def find_spec(name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
-        if not name.startswith(APP):
-            return None
-        for entry in map(Path, sys.path):
-            if entry.name == name:
-                init = entry.with_name("__init__.py")
-                if init.is_file():
-                    return spec_from_file_location(name, init)
-                spec = ModuleSpec(name, None, is_package=True)
-                spec.submodule_search_locations = [str(entry.parent)]
-                return spec
-        return None
-
-
-sys.meta_path.append(_PrivatePackageFinder)

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import sys
-import sysconfig
 from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import Final
 
 from coordq.base.content_hash import short_hash
+from coordq.base.source_files import file_of, is_library
 from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.handlers.catalog_entry import module_of
 
 HASH_LENGTH: Final = 8
-_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 
 def hash_of_code(agents: Iterable[Agent]) -> str:
@@ -34,26 +33,11 @@ def hash_of_code(agents: Iterable[Agent]) -> str:
     return short_hash(repr(sorted(digests)).encode())[:HASH_LENGTH]
 
 
-def file_of(module: object) -> str:
-    """Returns a module's source file or "", without triggering the import of a lazy module."""
-    try:
-        path = object.__getattribute__(module, "__dict__").get("__file__")
-    except AttributeError:
-        return ""
-    return path if isinstance(path, str) and path.endswith(".py") else ""
-
-
 def _module_digests(path: str, *, has_handlers: bool) -> tuple[str, ...]:
     if is_library(path) and not has_handlers:
         return ()
     file = Path(path)
     return _package_digests(file.parent) if file.name == "__init__.py" else (_digest(file),)
-
-
-def is_library(path: str) -> bool:
-    """Returns whether a source file is installed, or is part of the standard library."""
-    is_installed = "/site-packages/" in path or "/dist-packages/" in path
-    return is_installed or path.startswith(_STANDARD_LIBRARY)
 
 
 @cache

@@ -8,7 +8,7 @@ from django_tasks import task
 from shop.models import Order
 from shop.tasks import agent, confirm_order, count_orders
 
-from coordq import Agent, Middleware, OutgoingTask, SyncContext, Task
+from coordq import Agent, Middleware, OutgoingTask, SyncContext, Task, get_client
 from coordq.testing import InlineRunner
 
 
@@ -90,6 +90,10 @@ class RunnerTests(TestCase):
             assert self.runner.enqueued == []
 
         assert (confirmed(), len(self.runner.enqueued)) == (1, 1)
+
+    def test_a_step_is_not_refused_for_the_transaction_of_its_caller(self) -> None:
+        with transaction.atomic():
+            assert with_step.enqueue(get_client()).result() == 0
 
     def test_a_rollback_drops_the_task(self) -> None:
         for savepoint in (True, False):

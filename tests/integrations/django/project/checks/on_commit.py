@@ -44,10 +44,13 @@ def save(form: dict[str, Any]) -> None: ...
 
 
 @agent.task
-def store(ctx: SyncContext) -> None:
-    ctx.checkpoint("outside")
-    with transaction.atomic():
-        ctx.step("inside", int)
+def store(ctx: SyncContext, inside: str) -> None:
+    ctx.step("around", transaction.atomic(lambda: None))
+    with suppress(Refused), transaction.atomic():
+        if inside == "step":
+            ctx.step("inside", int)
+        if inside == "checkpoint":
+            ctx.checkpoint("inside")
 
 
 class OnCommitTests(TransactionTestCase):
@@ -127,13 +130,6 @@ class OnCommitTests(TransactionTestCase):
         assert "'say'" in logs.output[0]
         self.assertRaises(QueueFull, refused.describe)  # noqa: PT027
 
-    def test_a_task_that_django_skips_is_logged(self) -> None:
-        with self.assertLogs("coordq.django") as logs, suppress(KeyError), transaction.atomic():
-            transaction.on_commit(set().pop)
-            say.delay(["skipped"])
-
-        assert "an earlier on_commit callback raised" in logs.output[0]
-
     def test_async_code_waits_for_the_transaction_around_it(self) -> None:
         with transaction.atomic():
             handle = async_to_sync(say.delay_async)(["async"])
@@ -201,11 +197,13 @@ class OnCommitTests(TransactionTestCase):
             assert client.tasks.get(task_id).name == asyncio.run(read_name(task_id)) == "say"
             assert other.namespace == "other"
 
-    def test_a_step_inside_a_transaction_gets_a_warning(self) -> None:
-        store.enqueue(get_client())
+    def test_a_step_or_checkpoint_inside_a_transaction_fails_the_task(self) -> None:
+        step, checkpoint, right = [store.delay(what) for what in ("step", "checkpoint", "")]
 
-        with self.assertLogs("coordq.worker", "WARNING") as logs:
-            run_burst(get_client(), agent)
+        run_burst(get_client(), agent)
 
-        (warning,) = logs.output
-        assert "ctx.step inside a database transaction" in warning
+        for handle, method in ((step, "step"), (checkpoint, "checkpoint")):
+            task = handle.describe()
+            assert (task.state, task.attempt) == ("failed", 1)
+            assert f"ctx.{method} cannot be called inside a database" in str(task.error)
+        assert right.describe().state == "succeeded"

@@ -1,0 +1,227 @@
+"""The plan and preview of a rewind, step lookup by name, and advice on when to rewind."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields, parse_object, read_json
+from coordq.base.wording import did_you_mean, join_names, titled_lists
+from coordq.errors import Conflict, InvalidOption
+from coordq.work.journal.model import (
+    FAILED,
+    REFUSED,
+    STEP,
+    SUCCEEDED,
+    WAIT,
+    Entry,
+    describe_answer,
+    read_wait_id,
+)
+from coordq.work.journal.parsed import ParsedJournal
+from coordq.work.journal.timeline import ListedStep, list_steps
+from coordq.work.tasks.model import Task, TaskState, step_name
+
+NAMED_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPreview(JSONFields):
+    """What a retry from a step would do. `str()` returns a readable summary."""
+
+    id: str
+    version: int
+    """The task's version. Pass it as `expected_version` to rewind only an unchanged task."""
+    from_step: str
+    steps: tuple[str, ...]
+    """The steps that run again if the handler reaches them."""
+    kept_steps: tuple[str, ...]
+    """The steps whose stored outcomes are kept."""
+    waits: tuple[str, ...]
+    """The approvals that are asked again, and the other waits that are repeated."""
+    children: tuple[str, ...]
+    """The keys of the children that will be spawned again."""
+    cancels: tuple[str, ...]
+    """The IDs of the unfinished children and descendants that the rewind cancels."""
+    drops_checkpoint: bool
+    withdrawn_waits: tuple[str, ...] = ()
+    """A held task's pending waits, which are withdrawn along with any answers they received."""
+
+    def _lists(self) -> dict[str, tuple[str, ...]]:
+        """Returns the preview's lists, keyed by their display titles."""
+        return {
+            "Steps that run again": self.steps,
+            "Steps that are kept": self.kept_steps,
+            "Waits that are repeated": self.waits,
+            "Open waits that are withdrawn": self.withdrawn_waits,
+            "Children that are spawned again": self.children,
+            "Children that are cancelled first": self.cancels,
+        }
+
+    def __str__(self) -> str:
+        lines = titled_lists(self._lists(), NAMED_MAX)
+        if self.drops_checkpoint:
+            lines.append("The checkpoint is dropped, so all code outside steps runs again.")
+        return "\n".join(lines)
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPlan:
+    """The data needed to preview or perform a rewind."""
+
+    task: Task
+    step: Entry
+    preview: RewindPreview
+    dropped_children: Sequence[Task]
+    dropped_nodes: Sequence[str]
+    """The IDs of the discarded child tasks that a retry of their flow must not run again."""
+    needed_again: Sequence[str]
+    """The IDs of the tasks whose results the new run will read again.
+
+    This task stopped keeping those results from expiring when it succeeded, so the rewind must
+    protect them again.
+    """
+    versions: Mapping[str, int]
+    """The `Task.version` of each unfinished task that might still use this task's outcome.
+
+    The rewind script compares the versions to detect changes since the plan was made.
+    """
+    journal_length: int
+
+
+def cannot_rewind(task: Task, reason: str, advice: str = "Enqueue a new task instead") -> Conflict:
+    """Builds the Conflict error for a task that cannot be rewound."""
+    message = f"Task {task.id} cannot be retried from a step: {reason}. {advice}."
+    return Conflict(message, id=task.id, state=task.state.value)
+
+
+def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
+    """Returns the last entry of the step that a user has named. Raises InvalidOption."""
+    steps = journal.last_attempts()
+    # Try each way of naming a step. The exact ID comes first, because a user's step key may itself
+    # look like an ID, such as `page#2`.
+    for spell in (str, _without_occurrences, _own_key, _as_listed, step_name):
+        matches = [step for step in steps if spell(step.id) == name]
+        if len(matches) == 1:
+            return matches[0]
+        if matches:
+            choices = join_names([step.id for step in matches], NAMED_MAX)
+            message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
+            raise InvalidOption(message, option="from_step")
+    rows = list_agent_steps(journal)
+    for row in rows:
+        if row.label == name:
+            return find_step(task_id, journal, row.retry_from)
+    names = [step_name(step.id) for step in steps if not step.summary]
+    names += [row.label for row in rows]
+    hint = did_you_mean(name, names) or "."
+    known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
+    raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")
+
+
+def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
+    """Returns the steps that lists name by their summaries instead of their keys."""
+    entries = journal.last_attempts()
+    if not any(entry.summary for entry in entries):
+        return []
+    rows = list_steps([journal.step_record(entry) for entry in entries])
+    return [row for row in rows if row.step.summary]
+
+
+def _without_occurrences(step_id: str) -> str:
+    return re.sub(r"#\d+(?=/|$)", "", step_id)
+
+
+def _own_key(step_id: str) -> str:
+    return _without_occurrences(re.split(r"#\d+/", step_id)[-1])
+
+
+def _as_listed(step_id: str) -> str:
+    key, _, occurrence = step_id.rpartition("#")
+    return key if occurrence == "1" else f"{key} #{occurrence}"
+
+
+def name_wait(wait: Entry, *, is_held: bool) -> str:
+    """Formats a wait for a rewind preview, such as `approval deploy (rejected by ann)`."""
+    outcome = parse_object(wait.body)
+    # Show the signal's value, because the rewind discards its only copy.
+    if outcome.get("is_own_signal"):
+        return f"{read_wait_id(wait.id)} (received {outcome['value']!r:.80}, which is dropped)"
+    # Show the wait's answer if the user might not expect the rewind to discard it. That applies to
+    # a rejection, and to an answer that the handler has not received yet, as is typical for a held
+    # task.
+    has_news = wait.is_rejection or is_held or not wait.number
+    return f"{read_wait_id(wait.id)}{describe_answer(wait) if has_news else ''}"
+
+
+def awaited_tasks(entry: Entry) -> dict[str, Any]:
+    """Returns the outcomes of awaited tasks that are stored in a journal entry, by task ID."""
+    body = read_json(entry.body) if entry.kind == WAIT else None
+    return body.get("tasks", {}) if isinstance(body, dict) else {}
+
+
+def rewind_advice(task: Task, journal: ParsedJournal) -> str:
+    """Suggests a rewind if a plain retry would repeat the task's error. Otherwise returns ""."""
+    is_over_budget = task.reason == "budget-exceeded"
+    if journal.stopped_at:
+        cause = f"{_describe_clean_up(task, journal)} A plain retry cannot continue it."
+    elif is_over_budget and not _has_handled_own_error(task, journal):
+        # Suggest nothing, because a plain retry with a higher budget is enough. It continues with
+        # the call that the budget blocked.
+        return ""
+    elif failure := _lasting_failure(task, journal):
+        cause = f"Its handler has acted on {failure}, so a plain retry gets that error again."
+    else:
+        return ""
+    steps = [step_name(step.id) for step in journal.last_attempts()]
+    if not steps:
+        return f"{cause} Enqueue a new task instead."
+    command = f"coordq retry {task.id} --from STEP"
+    if is_over_budget and task.spec.budget is not None:
+        command += " --budget UNITS"
+    # Let the user choose the step. The failed step may be the wrong choice, because the handler may
+    # have undone earlier steps as well, as a saga does.
+    return (
+        f"{cause} Use `{command}`, with the first step whose work is "
+        f"missing or was undone. Its steps are {join_names(steps, NAMED_MAX)}."
+    )
+
+
+def _has_handled_own_error(task: Task, journal: ParsedJournal) -> bool:
+    # Check whether the handler had caught the error that finally failed the task. Compare the error
+    # messages, because a budget error that ends the run has no journal entry to compare.
+    message = (task.error or {}).get("message")
+    handled = [entry for entry in _failures(journal) if entry.call in journal.handled]
+    return any(parse_object(entry.body).get("message") == message for entry in handled)
+
+
+def _failures(journal: ParsedJournal) -> list[Entry]:
+    return [entry for entry in journal.outcomes.values() if entry.status in {FAILED, REFUSED}]
+
+
+def _describe_clean_up(task: Task, journal: ParsedJournal) -> str:
+    for step in journal.last_attempts():
+        if step.number > journal.stopped_at and step.status != SUCCEEDED and not step.parent:
+            name = step_name(step.id)
+            return f"Its clean-up step {name!r} has failed; see `coordq show {task.id}`."
+    return "Its handler has started clean-up steps."
+
+
+def _lasting_failure(task: Task, journal: ParsedJournal) -> str:
+    if task.state is not TaskState.FAILED:
+        return ""
+    failed_step = str((task.error or {}).get("step", ""))
+    if f"{STEP} {failed_step}" in journal.handled:
+        return f"the failure of step {step_name(failed_step)!r}"
+    failures = [entry for entry in _failures(journal) if not entry.parent]
+    if any(entry.call not in journal.handled for entry in failures):
+        return ""  # The handler did not handle this failure, so a plain retry may succeed.
+    if journal.clean_up is not None or journal.inner_clean_ups:
+        return "an error outside its steps"
+    if not failures:
+        return ""
+    last = failures[-1]
+    name = str(read_wait_id(last.id)) if last.kind == WAIT else step_name(last.id)
+    return f"the failure of {last.kind} {name!r}"

@@ -1,0 +1,1 @@
+"""Sees the effects outside steps, and holds a replay that would repeat one."""

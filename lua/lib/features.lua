@@ -1,0 +1,42 @@
+--[[
+lib/features: lets a later feature take part in the changes of the tasks that it owns.
+
+This is the only module that every layer may import although it knows later ones, like
+coordq/base/features.py. So far, plans are the only owner. An owner has these hooks:
+
+  on_put_back(task, what)            the task will run again. `what` is its event
+  on_lost_claim(task, what, worker)  the task was taken from its worker; see tasks/lib/release_claim
+  on_approval(task)                  the task has begun to wait for an approval
+  on_blockers(task, member, blockers, are_new, kept_ms)
+                                     the progress of the claim `member` has a JSON list of blockers
+  on_cost(task, cost)                a run that has ended has spent this many units
+  on_end(task, state)                the task is about to get its final state
+
+on_put_back and on_end may change `task`, whose record is written afterwards.
+]]
+--- @import add_item_cost from plan_tasks/lib/item_cost
+--- @import plan_tasks/lib/plan_hooks as plan_hooks
+
+-- Returns whether a task was started by its owner, which chose its shard and reads its result.
+-- `spec` is the task's spec line, or the options in it.
+local function is_started_by_owner(spec)
+  return string.find(spec, ' ' .. OPTION.PLAN .. '=', 1, true) ~= nil
+end
+
+-- Calls the hook with this name, if the task has an owner.
+local function notify_owner(hook, task, ...)
+  local is_of_plan = task.name == PLAN_TASK.DRIVER
+    or string.find(task.options, ' [' .. OPTION.PLAN .. OPTION.PLAN_TASKS .. ']=')
+  if is_of_plan then plan_hooks[hook](task, ...) end
+end
+
+-- Returns the function that applies an owner's kind of entry in shards/lib/outbox.
+local function outbox_handler(kind)
+  return kind == 'item-cost' and add_item_cost
+end
+
+return {
+  is_started_by_owner = is_started_by_owner,
+  notify_owner = notify_owner,
+  outbox_handler = outbox_handler,
+}
