@@ -50,6 +50,8 @@ def origin_of(value: Any) -> str:
         return origin_of(value.fget)
     if inspect.isfunction(value):
         return f"{value.__globals__.get('__name__')}:{value.__code__.co_qualname}"
+    if inspect.isbuiltin(value) and value.__module__ is None:  # a method of an object written in C
+        return f"{type(value.__self__).__module__}:{value.__qualname__}"
     named = value if inspect.isclass(value) or inspect.isbuiltin(value) else type(value)
     return f"{named.__module__}:{named.__qualname__}"
 
