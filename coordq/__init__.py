@@ -116,6 +116,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
     from coordq.work.handlers.task_function import TaskFunction as TaskFunction
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
+    from coordq.work.jobs._sync.api import Job as Job
+    from coordq.work.jobs.api import AsyncJob as AsyncJob
     from coordq.work.journal.model import StepRecord as StepRecord
     from coordq.work.journal.output.model import OutputItem as OutputItem
     from coordq.work.journal.resume.model import ResumePreview as ResumePreview
@@ -162,6 +164,7 @@ _MODULE_OF = {
     "AsyncPlan": "coordq.coordination.plans.plan",
     "AsyncSession": "coordq.fleet.bus.sessions.api",
     "AsyncSubscription": "coordq.fleet.bus.subscriptions.async_subscription",
+    "AsyncJob": "coordq.work.jobs.api",
     "AsyncTaskHandle": "coordq.work.api",
     "AsyncTypedHandle": "coordq.work.handlers.task_function",
     "AttemptError": "coordq.work.handlers.middleware",
@@ -187,6 +190,7 @@ _MODULE_OF = {
     "ExpertVote": "coordq.coordination.memory.records",
     "Flow": "coordq.work.flows.flow",
     "FlowHandle": "coordq.work.flows._sync.api",
+    "Job": "coordq.work.jobs._sync.api",
     "GossipEvent": "coordq.coordination.gossip.model",
     "GossipMember": "coordq.coordination.gossip.model",
     "INJECTED": "coordq.work.handlers.injection",

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from coordq.fleet.topology.api import AsyncTopologyAPI
     from coordq.work.api import AsyncTasksAPI
     from coordq.work.flows.api import AsyncFlowsAPI
+    from coordq.work.jobs.api import AsyncJobsAPI
     from coordq.work.limits.api import AsyncLimitsAPI
     from coordq.work.schedules.api import AsyncSchedulesAPI
     from coordq.work.tasks.catalog.api import AsyncCatalogAPI
@@ -49,6 +50,8 @@ class AsyncClient:
 
     tasks: AsyncTasksAPI
     """Enqueue tasks, wait for their results, and inspect, cancel or retry them."""
+    jobs: AsyncJobsAPI
+    """A first task and all that it causes: its cost, its stream, and stopping or erasing it."""
     queues: AsyncQueuesAPI
     """List, pause, configure and purge queues."""
     dead_letters: AsyncDeadLettersAPI

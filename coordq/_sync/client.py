@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coordq.fleet.topology._sync.api import TopologyAPI
     from coordq.work._sync.api import TasksAPI
     from coordq.work.flows._sync.api import FlowsAPI
+    from coordq.work.jobs._sync.api import JobsAPI
     from coordq.work.limits._sync.api import LimitsAPI
     from coordq.work.schedules._sync.api import SchedulesAPI
     from coordq.work.tasks.catalog._sync.api import CatalogAPI
@@ -48,6 +49,8 @@ class Client:
 
     tasks: TasksAPI
     """Enqueue tasks, wait for their results, and inspect, cancel or retry them."""
+    jobs: JobsAPI
+    """A first task and all that it causes: its cost, its stream, and stopping or erasing it."""
     queues: QueuesAPI
     """List, pause, configure and purge queues."""
     dead_letters: DeadLettersAPI

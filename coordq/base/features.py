@@ -63,6 +63,7 @@ FEATURES: Final = {
         },
         on_close={"tasks": "close"},
     ),
+    "jobs": Feature(client={"jobs": "coordq.work.jobs.api:AsyncJobsAPI"}),
     "schedules": Feature(client={"schedules": "coordq.work.schedules.api:AsyncSchedulesAPI"}),
     "flows": Feature(
         client={"flows": "coordq.work.flows.api:AsyncFlowsAPI"},

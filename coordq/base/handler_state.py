@@ -44,7 +44,9 @@ thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = Wea
 """Maps each thread to the `SubprocessOwner` of the task or step that started the thread."""
 current_workspace: Final[ContextVar[WorkspaceLike | None]] = ContextVar("workspace", default=None)
 """The workspace in whose `ctx.workspace` block the caller runs or was started."""
-inherited_variables: Final[list[ContextVar[Any]]] = [current_workspace]
+current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
+"""The `StepCall` inside which the caller runs, or None."""
+inherited_variables: Final[list[ContextVar[Any]]] = [current_workspace, current_step]
 """The context variables that a handler's threads inherit, even if they copy no context.
 
 The modules that define such a variable add it here. Each must have a default.
@@ -144,12 +146,17 @@ def current_task_claim(namespace: str) -> CurrentClaim | None:
 
     Returns None outside a task, in a listener, and in a batch of several tasks.
     """
-    own_namespace = task_namespace.get()
-    served = {own_namespace} if own_namespace else served_namespaces
     claims = current_claims.get()
     if len(claims) != 1 or claims[0].message is not None:
         return None
-    return claims[0] if not served or namespace in served else None
+    return claims[0] if is_served(namespace) else None
+
+
+def is_served(namespace: str) -> bool:
+    """Returns whether the calling handler's task or message is from this namespace."""
+    own_namespace = task_namespace.get()
+    served = {own_namespace} if own_namespace else served_namespaces
+    return not served or namespace in served
 
 
 def report_waits_to(observer: WaitObserver) -> None:

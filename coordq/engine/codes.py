@@ -188,6 +188,13 @@ class TENANT_WEIGHT:
     """The largest weight."""
 
 
+class JOBS:
+    """The sizes and times of jobs."""
+
+    CANCEL_KEPT_MS: Final = 604_800_000
+    """How long a job stays cancelled, so that its late tasks and messages are stopped too."""
+
+
 class FLOWS:
     """The sizes and times of flows."""
 
@@ -453,6 +460,10 @@ class OPTION:
     """The task's budget: how much it and its child tasks may spend, for example in tokens."""
     INHERITED_BUDGETS: Final = "N"
     """The IDs of the tasks whose budgets this task's spending is charged to."""
+    JOB: Final = "j"
+    """The ID of the task's job. Without it, the job is the task's flow, or starts with the task."""
+    IS_CLEAN_UP: Final = "z"
+    """Marks a task that a clean-up step has caused, which runs even if its job is cancelled."""
     FLOW: Final = "f"
     """The ID of the task's flow."""
     EDGES: Final = "e"
@@ -779,6 +790,8 @@ class DUE:
     """The timer that continues a flow's unfinished retry, even if the requesting client is gone."""
     FLOW_CANCEL: Final = "f"
     """The timer that continues to cancel a flow that is too large for one script call."""
+    JOB_CANCEL: Final = "j"
+    """The timer that cancels the remaining or new tasks of a cancelled job."""
     RETENTION: Final = "s"
     """The timer for cleaning up after a task; see `tasks/lib/retention`.
 

@@ -58,11 +58,10 @@ from coordq.work.tasks.options.model import (
     TaskTemplate,
     merge_options,
     options_key,
-    with_current_tenant,
     with_parent_ids,
-    with_tenant,
 )
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import with_current_tenant, with_tenant
 from coordq.work.tasks.prepared_task import PreparedTask
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, held_timeout, result_of
@@ -92,7 +91,6 @@ CLAIM_LEASE_S: Final = 60.0
 COUNT_MAX: Final = 5_000
 HELD_CHECK_S: Final = 0.5
 FURTHER_PASSES: Final = 3
-CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
 
 
@@ -786,7 +784,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
-        The task's descendants are cancelled too, unless they were spawned as detached.
+        The task's descendants are cancelled too, even if the task itself has failed, unless they
+        were spawned as detached. `client.jobs` cancels all that a task has caused.
         A task with stored steps ends only when a worker has replayed it for its clean-up steps.
 
         Args:
@@ -802,14 +801,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await self._cancel(task_id, check_is_text("reason", reason), force=force)
 
     async def _cancel(self, task_id: str, reason: str, *, force: bool) -> Cancellation:
-        with features.loading:
-            from coordq.work.tasks.calls.maintenance import promote_due
         first_page = cancel_first_page(task_id, reason=reason, force=force)
         cancellation, more = await self._engine.run(first_page)
-        for _ in range(CANCEL_PAGES_MAX if more else 0):
-            page = await self._engine.run(promote_due(shard_of(task_id)))
-            if page.due_in_ms != 0:
-                break
+        if more:
+            await operations.continue_cancellation(self._engine, shard_of(task_id))
         if self._shards > 1:
             with suppress(RedisUnreachable):
                 await flush_outboxes(self._engine, shard_of(task_id))

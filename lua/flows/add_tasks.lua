@@ -57,6 +57,7 @@ have no parents, so an addition cannot close a cycle, and this script does not s
 --- @import read_nodes, read_pending_parents, staged_edges_key from flows/lib/add_flow_tasks
 --- @import write_nodes, write_pending_parents from flows/lib/add_flow_tasks
 --- @import flows/lib/propagate_completion as flows
+--- @import join_job from jobs/lib/members
 --- @import spawn_child from journal/lib/spawn
 --- @import is_on_other_shard from shards/lib/outbox
 --- @import add_remote, take_remote from shards/lib/remote_waits
@@ -501,6 +502,7 @@ local function store_addition(addition)
   keep_parents(addition.edges)
   for _, node in ipairs(addition.nodes) do
     keep_budgets(node.spec, { node.id })
+    join_job(node.spec, { node.id })
     if node.provisional_digest then
       provisional_digest.remember({ node.id }, node.provisional_digest)
     end

@@ -47,6 +47,7 @@ with staged flows. flows/start reserves the room.
 --- @import read_pending_parents, staged_edges_key, write_nodes from flows/lib/add_flow_tasks
 --- @import write_pending_parents from flows/lib/add_flow_tasks
 --- @import admit_flow from flows/lib/admit_flow
+--- @import join_job from jobs/lib/members
 --- @import keep_budgets from tasks/lib/keep_budgets
 --- @import write_counters from tasks/lib/queue
 
@@ -122,6 +123,7 @@ local ids = {}
 for i, node in ipairs(nodes) do
   ids[i] = node.id
   keep_budgets(node.spec, { node.id })
+  join_job(node.spec, { node.id })
 end
 if #ids > 0 then redis.call('RPUSH', key .. ':ids', unpack(ids)) end
 add_callbacks(key, callbacks_among(nodes))

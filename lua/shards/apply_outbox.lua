@@ -20,6 +20,8 @@ defined below, in limits/lib/shared_limits and in limits/lib/step_limits.
 --- @import outbox_handler from lib/features
 --- @import ending_of from flows/lib/edge_rules
 --- @import flows/lib/propagate_completion as flows
+--- @import cancel_job from jobs/lib/cancel_job
+--- @import lift_cancel from jobs/lib/members
 --- @import limits/lib/shared_limits as shared
 --- @import limits/lib/step_limits as steps
 --- @import send_to_shard from shards/lib/outbox
@@ -166,6 +168,14 @@ end
 handlers['cancel-child'] = function(id, parent)
   redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
   retention.cancel_child({ id = parent }, id, cancel_task)
+end
+
+handlers['cancel-job'] = function(job, reason)
+  cancel_job(job, reason)
+end
+
+handlers['lift-job-cancel'] = function(job)
+  lift_cancel(job)
 end
 
 handlers['wake-driver'] = function(id)

@@ -12,18 +12,20 @@ Returns  {"cancelled"}          the task has now ended
          {"requested", worker}  the task is running; its worker was notified, and is reminded by
                                 each tasks/heartbeat
          {"cleans-up", state}   the task ends after a clean-up run; see tasks/lib/clean_up_run
-         {"ended", state}       the task had already ended; nothing was changed
+         {"ended", state}       the task had already ended. If it has failed, its descendants are
+                                cancelled all the same
          {"missing"}            there is no such task
          {"foreign"}            its record was not written by coordq
 
-The first three replies end with "more" if the call may not have reached all descendants and
+The first four replies end with "more" if the call may not have reached all descendants and
 dependents. tasks/promote_due and every claim continue that work.
 ]]
 --- @once
 --- @import work_left from lib/work
 --- @import cancel_task from tasks/lib/cancel
 --- @import flush_changes from tasks/lib/finalize_task
---- @import has_ended, load_record from tasks/lib/record
+--- @import has_ended, has_flag, load_record from tasks/lib/record
+--- @import tasks/lib/retention as retention
 
 local id = ARG.id
 -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
@@ -33,8 +35,13 @@ local task = load_record(id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' }
 end
-if has_ended(task) then return { 'ended', task.state } end
-local answer = cancel_task(task, ARG.reason, ARG.force == '1')
+local answer = { 'ended', task.state }
+if not has_ended(task) then
+  answer = cancel_task(task, ARG.reason, ARG.force == '1')
+elseif task.state == STATE.FAILED and has_flag(task, FLAG.NEEDS_OTHERS) then
+  -- The children of a task that has failed or timed out continue until it is cancelled.
+  retention.cancel_children(task)
+end
 flush_changes()
 if work_left() <= 0 then answer[#answer + 1] = 'more' end
 return answer

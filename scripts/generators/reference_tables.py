@@ -16,6 +16,7 @@ from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.metrics import definitions
+from coordq.work.jobs import keys as job_keys
 from coordq.work.tasks.events.model import EVENTS
 from coordq.work.tasks.options.table import DEPENDS_ON, OPTIONS, TaskOptions
 from generators.task_options import option_helps
@@ -109,7 +110,7 @@ def metrics() -> str:
 def redis_keys() -> str:
     """Every key with its type."""
     rows = [f"`{key}` | {first_line(holds)}" for key, holds in LUA_KEYS.items()]
-    for module in (keys, plan_keys, bus_keys, memory_keys, verdict_keys, agent_keys):
+    for module in (keys, job_keys, plan_keys, bus_keys, memory_keys, verdict_keys, agent_keys):
         for name, function in inspect.getmembers(module, inspect.isfunction):
             if name != "root":
                 words = [f"<{word}>" for word in list(inspect.signature(function).parameters)[1:]]

@@ -28,7 +28,7 @@ FILES = {
 GROUPS = {
     "base": ["lib", "durability"],
     "work": [
-        "tasks limits catalog history shards blobs",
+        "tasks jobs limits catalog history shards blobs",
         "journal run_cache",
         "flows schedules claims engine",
     ],
@@ -45,6 +45,7 @@ LATER_IMPORTS = {
     # What has to be atomic with the claim, the suspension or the end of a task.
     ("tasks/lib/finalize_task", "flows/lib/propagate_completion"),
     ("tasks/lib/promote", "flows/lib/propagate_completion"),
+    ("jobs/lib/cancel_job", "flows/lib/propagate_completion"),
     ("tasks/lib/requeue_task", "flows/lib/propagate_completion"),
     ("tasks/lib/requeue_task", "flows/lib/retry_flow"),
     ("tasks/lib/backlog", "flows/lib/reserved_room"),

@@ -35,9 +35,9 @@ from coordq.work.api import AsyncTaskHandle
 from coordq.work.claims.calls import free_plan_results
 from coordq.work.tasks import arguments
 from coordq.work.tasks.options.builtin_names import PLAN
-from coordq.work.tasks.options.model import current_tenant
 from coordq.work.tasks.options.typed import TaskOptionsDict
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import current_tenant
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient

@@ -31,7 +31,7 @@ from coordq.errors import invalid_message, invalid_time, too_large
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
 from coordq.work.handlers.message_body import invalid_body, plain_body
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import Origin, current_tenant
 from coordq.work.values.value_details import WHOLE, describe
 
 TEXT_MAX: Final = 200
@@ -130,6 +130,12 @@ class Message(NamedTuple):
     """
     details: str = ""
     """The time zones and unset fields of the body's models. See `values/value_details.py`."""
+    job_id: str = ""
+    """The ID of the sender's job, or "" if the message was sent from outside a job."""
+    budgets: str = ""
+    """The IDs of the tasks whose budgets the sender counts against, separated by commas."""
+    is_clean_up: bool = False
+    """Whether a clean-up step has caused the message, which then outlives a cancel of its job."""
 
     @property
     def topic(self) -> str:
@@ -165,6 +171,7 @@ class Message(NamedTuple):
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via", "repliers"),
             *("other_readings", "trace_headers", "audience", "published_ms", "details"),
+            *("budgets", "is_clean_up"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -239,6 +246,7 @@ def new_template(
     audience: str = "",
     tenant: str | None = None,
     published_ms: int = 0,
+    origin: Origin | None = None,
     expires: Duration | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -248,21 +256,24 @@ def new_template(
 
     Args:
         tenant: The tenant, or "" for no tenant. By default, the current handler's tenant.
+        origin: What the message inherits. By default, from the current handler.
         expires: The time after which the message is not delivered any more.
         compress: Compress bodies of 4 KiB or more.
     """
     lane = LANES.get(priority) if isinstance(priority, str) else None
     if lane is None:
         raise invalid_message(f"priority={priority!r}: use one of {', '.join(LANES)}.")
+    tenant = current_tenant() if tenant is None else tenant
+    origin = (origin or Origin.of_caller()).for_tenant(tenant)
     if trace == "" and trace_headers == "":
-        trace, trace_headers = tracing.as_envelope(tracing.current_context())
+        trace, trace_headers = tracing.as_envelope(origin.trace)
     # Set fields that have their default value to "". Empty fields are not stored.
     fields: dict[str, object] = {
         # Keep this field first, because lua/bus/lib/audience.lua expects it there.
         "audience": audience,
         "sender": sender,
         "kind": kind if kind != "message" else "",
-        "correlation_id": correlation_id,
+        "correlation_id": origin.job if correlation_id == "" else correlation_id,
         "causation_id": causation_id,
         "trace": trace,
         "trace_headers": trace_headers,
@@ -273,8 +284,11 @@ def new_template(
         "via": via,
         "repliers": repliers,
         "other_readings": other_readings,
-        "tenant": current_tenant() if tenant is None else tenant,
+        "tenant": tenant,
         "published_ms": published_ms or "",
+        "job_id": origin.job,
+        "budgets": ",".join(origin.budgets),
+        "is_clean_up": origin.is_clean_up or "",
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress, audience)
 
@@ -345,6 +359,10 @@ def _check_time(field: str, value: object) -> int:
     return value
 
 
+def _check_flag(_field: str, value: object) -> bool:
+    return bool(value)
+
+
 def _expires_ms(expires: object) -> int:
     if expires is None:
         return 0
@@ -375,11 +393,14 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "tenant": ("e", check_name),
     "published_ms": ("m", _check_time),
     "details": ("d", partial(_check_text, longest=4 * BODY_MAX)),
+    "job_id": ("j", _check_text),
+    "budgets": ("g", partial(_check_text, longest=BODY_MAX)),
+    "is_clean_up": ("z", _check_flag),
 }
 """Maps each message field to its key in the stored envelope and its validator."""
+_TYPES: Final[dict[object, type]] = {_check_version: int, _check_time: int, _check_flag: bool}
 _FIELDS: Final = {"i": ("id", str)} | {
-    key: (field, int if check in {_check_version, _check_time} else str)
-    for field, (key, check) in _ENCODED.items()
+    key: (field, _TYPES.get(check, str)) for field, (key, check) in _ENCODED.items()
 }
 """Maps each key in the stored envelope to the message field and its type."""
 

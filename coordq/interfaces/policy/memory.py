@@ -11,7 +11,7 @@ from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVEN
 from coordq.errors import InvalidOption, NotFound
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller, permission_denied
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import current_tenant
 
 
 def hidden_tags(caller: Caller) -> frozenset[str]:

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from coordq.base.handler_state import current_step
 from coordq.testing.rehearsal.files import FileCheck
 from coordq.testing.rehearsal.model import OUTSIDE_A_STEP, FindingKind
 from coordq.testing.rehearsal.run import WatchedRun, current_run, describe_step, is_inside
 from coordq.work.replay.effects.call_stack import CallStack, Place, shown_path
-from coordq.work.replay.identity import current_step
 from coordq.work.replay.steps.steps import StepCall
 
 _READING_COMMAND: Final = re.compile(

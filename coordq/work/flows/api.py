@@ -41,8 +41,9 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
-from coordq.work.tasks.options.model import DEFAULTS, current_budgets
+from coordq.work.tasks.options.model import DEFAULTS
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.progress_poller import AsyncProgressPoller
@@ -174,8 +175,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
         timeout_s = to_seconds("on_full_timeout", on_full_timeout)
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
-            budgets = current_budgets(self._engine.namespace)
-            nodes = await prepare_nodes(self._engine, compiled.nodes, budgets)
+            origin = Origin.of_caller(self._namespace)
+            nodes = await prepare_nodes(self._engine, compiled.nodes, origin)
             compiled = replace(compiled, nodes=nodes)
             note([compiled])
             try:
@@ -341,8 +342,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
             node if node.parents or node.is_fallback else replace(node, parents=roots)
             for node in compiled.nodes
         ]
-        budgets = current_budgets(self._engine.namespace)
-        for call in calls.add_tasks(flow_id, await prepare_nodes(self._engine, nodes, budgets)):
+        origin = Origin.of_caller(self._namespace)
+        for call in calls.add_tasks(flow_id, await prepare_nodes(self._engine, nodes, origin)):
             await self._engine.run(call)
         node_hooks.after_enqueue(self._client, nodes)
         return {node.key: node.id for node in nodes}

@@ -18,6 +18,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from coordq.base import tracing
 from coordq.base.ids import child_id
 from coordq.engine.call import Argument, chunks
 from coordq.engine.codes import (
@@ -199,7 +200,7 @@ def encode_spec(flow: str, node: CompiledNode, edges: Sequence[str] = (), **othe
     if not flow:
         options[OPTION.DEPENDS_ON] = ",".join(edge.parent for edge in node.parents[:DEPENDS_ON_MAX])
     option_words = "".join(f" {letter}={value}" for letter, value in options.items() if value)
-    return node.template.line_with_trace() + option_words
+    return node.template.line_with_trace(tracing.current_context()) + option_words
 
 
 def _size_of(part: CompiledNode | _EdgeInto) -> int:

@@ -33,12 +33,12 @@ from coordq.work.tasks.options.model import (
     merge_options,
     template_of_call,
     warn_of_dropped_limits,
-    with_tenant,
     without_unset,
 )
 from coordq.work.tasks.options.spec import TaskSpec
 from coordq.work.tasks.options.table import NOT_IN_FLOWS
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import with_tenant
 from coordq.work.tasks.result_refs import Mark
 from coordq.work.values.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.values.blob_reference import VALUE_MAX

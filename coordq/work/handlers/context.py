@@ -67,6 +67,7 @@ from coordq.work.tasks.options.backoff import Backoff
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.options.spec import MAX_ATTEMPTS, MessageChain
 from coordq.work.tasks.options.values import to_unix_ms
+from coordq.work.tasks.origin import job_of
 from coordq.work.tasks.progress import Progress, make_progress
 
 if TYPE_CHECKING:
@@ -462,6 +463,20 @@ class Context[ClientT = AsyncClient]:
             self._reporter.log(self._claim, line[:LINE_MAX])
 
     # -- Durable steps, spawns and waits -----------------------------------------------------------
+
+    @property
+    def job_id(self) -> str | None:
+        """The ID of the job that this task or message belongs to.
+
+        It is None in a listener whose message was sent from outside a job, and in a batch.
+        """
+        return None if self._tasks else job_of(self._claim) or None
+
+    @property
+    def job(self) -> Any:
+        """The `Job` with the ID `job_id`, or None. In an async handler it is an `AsyncJob`."""
+        job_id = self.job_id
+        return job_id and self._any_client.jobs._handle(job_id)  # noqa: SLF001 - internal API
 
     @property
     def flow_id(self) -> str | None:

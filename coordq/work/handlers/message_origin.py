@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from coordq.base import tracing
-from coordq.base.handler_state import current_claims
 from coordq.errors import InvalidOption
 from coordq.work.tasks.calls.claim import ClaimLike
+from coordq.work.tasks.origin import Origin, job_of
 
-_RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via", "repliers")
+_RESERVED: Final = ("sender", "causation_id", "id", "once", "origin", "hops", "via", "repliers")
 """Message options that coordq derives from the current run. A handler cannot set them."""
 
 
@@ -30,18 +29,13 @@ def reject_reserved(options: Mapping[str, Any]) -> None:
             )
 
 
-def origin_of(claim: ClaimLike) -> dict[str, str]:
-    """Returns the causation, correlation, tenant and trace fields of an outgoing message."""
+def origin_of(claim: ClaimLike) -> dict[str, Any]:
+    """Returns the options that tie an outgoing message to the task or message that causes it."""
     message = claim.message
-    correlation = claim.spec.flow if message is None else message.correlation_id
-    # A message normally continues the trace of the current span. But in a batch, the current span
-    # may belong to another task. In that case, use the trace context stored with this task.
-    in_own_span = tracing.tracer is not None and list(current_claims.get()) == [claim]
-    trace, trace_headers = tracing.as_envelope({} if in_own_span else tracing.context_of(claim))
+    correlation = job_of(claim) if message is None else message.correlation_id
     return {
         "causation_id": claim.id,
         "correlation_id": correlation or claim.id,
-        "tenant": claim.spec.tenant or "",
-        "trace": trace,
-        "trace_headers": trace_headers,
+        "tenant": claim.spec.tenant,
+        "origin": Origin.of(claim),
     }

@@ -18,11 +18,9 @@ from coordq.base.handler_state import inherited_variables
 from coordq.errors import InvalidInput
 from coordq.work.replay.inspection.asyncio_tasks import is_awaited_by_thread
 
-current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
-"""The `StepCall` inside which the caller runs, or None."""
 current_section: Final[ContextVar[Any]] = ContextVar("coordq_section", default=None)
 """The innermost `Section` inside which the caller runs, or None."""
-inherited_variables.extend([current_step, current_section])
+inherited_variables.append(current_section)
 caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
 """Whether the methods of `ctx` return coroutines, if `agent_core/bridge.py` has decided that."""
 open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()

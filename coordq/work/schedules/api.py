@@ -26,7 +26,7 @@ from coordq.work.schedules.model import Schedule
 from coordq.work.schedules.operations import read_existing, with_warnings
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import current_tenant
 from coordq.work.tasks.shards.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

@@ -11,7 +11,8 @@ from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
 from coordq.work.tasks.options.builtin_names import check_may_enqueue
 from coordq.work.tasks.options.key_templates import fill_keys
-from coordq.work.tasks.options.model import merge_options, with_tenant
+from coordq.work.tasks.options.model import merge_options
+from coordq.work.tasks.origin import with_tenant
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

@@ -58,7 +58,7 @@ class Task(JSONFields):
     """A snapshot of a task at the time it was read."""
 
     JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting", "superseded")
-    JSON_PROPERTIES: ClassVar = ("priority", "max_attempts")
+    JSON_PROPERTIES: ClassVar = ("priority", "max_attempts", "job_id")
 
     id: str
     name: str
@@ -113,6 +113,11 @@ class Task(JSONFields):
     def uuid(self) -> UUID:
         """The task's id as a UUID, which is accepted wherever the id is."""
         return id_to_uuid(self.id)
+
+    @property
+    def job_id(self) -> str:
+        """The ID of the task's job, which is that of the job's first task."""
+        return self.spec.job_id(self.id)
 
     @property
     def priority(self) -> str:

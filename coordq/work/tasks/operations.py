@@ -5,8 +5,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
-from coordq.base import inline
+from coordq.base import features, inline
 from coordq.base.clock import monotonic
 from coordq.base.handler_state import waiting
 from coordq.base.ids import shard_of
@@ -22,6 +23,8 @@ from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
 
 # -- Enqueuing tasks -------------------------------------------------------------------------------
+
+CANCEL_PAGES_MAX: Final = 5000
 
 
 async def wait_for_room(
@@ -157,3 +160,13 @@ async def list_approvals(
             requests += page
             first = f"({after}" if after else ""
     return sorted(requests, key=lambda request: request.since_ms)
+
+
+async def continue_cancellation(engine: AsyncEngine, shard: int) -> None:
+    """Fires a shard's due timers, which cancel the tasks that one call could not reach."""
+    with features.loading:
+        from coordq.work.tasks.calls.maintenance import promote_due
+    for _ in range(CANCEL_PAGES_MAX):
+        page = await engine.run(promote_due(shard))
+        if page.due_in_ms != 0:
+            return

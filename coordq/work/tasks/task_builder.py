@@ -8,9 +8,7 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Any
 
-from coordq.base import tracing
 from coordq.base.content_hash import digest
-from coordq.base.handler_state import current_claims
 from coordq.base.ids import Id, as_id, new_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
@@ -20,13 +18,8 @@ from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options.builtin_names import check_may_enqueue
 from coordq.work.tasks.options.key_templates import fill_keys
-from coordq.work.tasks.options.model import (
-    TaskTemplate,
-    TaskTemplateCache,
-    current_budgets,
-    with_current_tenant,
-)
-from coordq.work.tasks.options.spec import MessageChain
+from coordq.work.tasks.options.model import TaskTemplate, TaskTemplateCache
+from coordq.work.tasks.origin import NO_ORIGIN, Origin, with_current_tenant
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 from coordq.work.values.blob_reference import VALUE_MAX
 from coordq.work.values.payload import dump_args
@@ -47,8 +40,8 @@ class TaskBuilder:
     """Builds requests for one namespace. Thread-safe.
 
     Args:
-        namespace: The namespace's name. Pass it if new tasks should count against the budgets of a
-            running handler.
+        namespace: The namespace's name. Pass it if new tasks should inherit from the calling
+            handler.
     """
 
     def __init__(self, shards: int, namespace: str = "") -> None:
@@ -99,8 +92,8 @@ class TaskBuilder:
         # Search for secrets only after plain serialization fails, to keep the common case fast.
         if not text:
             template, text = _dump_with_secrets(template, args)
-        if tracing.tracer is not None or current_claims.get():
-            template = self._inherit(template)
+        if self._namespace and (origin := Origin.of_caller(self._namespace)) is not NO_ORIGIN:
+            template = self._inherit(template, origin)
         # Generate the task ID on the client, so that Redis can recognize an enqueue that is resent
         # after a lost reply. The ID also encodes the task's shard.
         if not task_id and self.shards == 1:
@@ -114,21 +107,15 @@ class TaskBuilder:
         )
         return TaskRequest(new_id(shard), template, text, reply_to)
 
-    def _inherit(self, template: TaskTemplate) -> TaskTemplate:
-        """Adds the caller's trace context, budgets and message chain to a template.
+    def _inherit(self, template: TaskTemplate, origin: Origin) -> TaskTemplate:
+        """Adds what a task inherits from the caller to a template.
 
         The last result is cached, so that the tasks of a bulk enqueue share one template object.
         """
-        budgets = current_budgets(self._namespace) if self._namespace else ()
-        chain = MessageChain.of(current_claims.get())
-        inherited = tracing.current_context(), budgets, chain
-        if not any(inherited):
-            return template
-        last_template, last_inherited, result = self._last_inherited
-        if last_template is not template or last_inherited != inherited or result is None:
-            result = replace(template, spec_line=template.line_with_trace()).under_budgets(budgets)
-            result = result.with_message_chain(chain)
-            self._last_inherited = template, inherited, result
+        last_template, last_origin, result = self._last_inherited
+        if last_template is not template or last_origin != origin or result is None:
+            result = template.caused_by(origin)
+            self._last_inherited = template, origin, result
         return result
 
 

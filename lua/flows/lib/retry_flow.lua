@@ -25,6 +25,7 @@ flows/lib/flow_counters lists the fields in which a retry stores its progress.
 --- @import ending_of from flows/lib/edge_rules
 --- @import flows/lib/propagate_completion as flows
 --- @import history/lib/runs as task_runs
+--- @import rejoin_job from jobs/lib/members
 --- @import note_requeue, restart_journal from journal/lib/requeue
 --- @import is_on_other_shard from shards/lib/outbox
 --- @import add_remote from shards/lib/remote_waits
@@ -177,6 +178,7 @@ local function new_retry(flow)
     change_counter(task.queue, 'waiting', 1)
     change_counter(task.queue, 'waiting_bytes', task_bytes(task))
     task_runs.revoke_end(task)
+    rejoin_job(task)
     enter_state(task, STATE.WAITING)
     task.worker = '-'
     task.attempt = 0

@@ -200,13 +200,16 @@ function task_runs.revoke_end(task)
   redis.call('PEXPIRE', key, string.format('%d', read_history_settings().max_age_ms))
 end
 
--- Returns "<queue> <name>", followed by the only options that listings show: priority and tenant.
+-- Returns "<queue> <name>", followed by the only options that the history keeps: the priority, the
+-- tenant and the job.
 local function short_spec(task, name)
   local spec = task.queue .. ' ' .. name
   local priority = option(task, OPTION.PRIORITY)
   local tenant = option(task, OPTION.TENANT)
+  local job = option(task, OPTION.JOB) or option(task, OPTION.FLOW)
   if priority then spec = spec .. ' ' .. OPTION.PRIORITY .. '=' .. priority end
   if tenant then spec = spec .. ' ' .. OPTION.TENANT .. '=' .. tenant end
+  if job then spec = spec .. ' ' .. OPTION.JOB .. '=' .. job end
   return spec
 end
 

@@ -40,4 +40,16 @@ local function is_on_other_shard(id)
   return shard ~= nil and shard ~= tonumber(string.match(KEYS[1], '(%d+)}:$'))
 end
 
-return { send_to_shard = send_to_shard, is_on_other_shard = is_on_other_shard }
+local function send_to_other_shards(...)
+  local own_shard = tonumber(string.match(KEYS[1], '(%d+)}:$'))
+  local shards = tonumber(redis.call('HGET', KEYS[1] .. 'meta', 'shards') or '') or 1
+  for shard = 0, shards - 1 do
+    if shard ~= own_shard then send_to_shard(shard, ...) end
+  end
+end
+
+return {
+  send_to_shard = send_to_shard,
+  send_to_other_shards = send_to_other_shards,
+  is_on_other_shard = is_on_other_shard,
+}

@@ -13,6 +13,7 @@ existing tasks.
 --- @import now from lib/clock
 --- @import add_event, write_events from lib/event
 --- @import declared_spec, read_declarations from catalog/lib/declared_spec
+--- @import join_job from jobs/lib/members
 --- @import append_places from limits/lib/append_places
 --- @import comparable_rank from limits/lib/comparable_rank
 --- @import admit, begin_admission, prepare_candidate, reject_or_wait from tasks/lib/admission
@@ -269,6 +270,9 @@ local function queue_group(group)
     add_event(id, what, task)
   end
   if group.ordered_key then queue_in_order(group, task) end
+  if string.find(group.spec, ' ' .. OPTION.JOB .. '=', 1, true) then
+    join_job(group.spec, group.ids)
+  end
 end
 
 -- Sets `group.stored_spec` to the queue, task name and options that will be stored. These are what

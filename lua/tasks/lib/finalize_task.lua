@@ -18,6 +18,7 @@ tasks/lib/retention.
 --- @import flows/lib/propagate_completion as flows
 --- @import history/lib/runs as task_runs
 --- @import write_task_history from history/lib/writer
+--- @import leave_job from jobs/lib/members
 --- @import limits/lib/limit_state as limits
 --- @import limits/lib/ordered_waiting as order
 --- @import limits/lib/step_limits as steps
@@ -89,8 +90,10 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
--- Removes the unique key, timers and cancel request of an ended task, and updates its schedule.
+-- Removes the unique key, timers and cancel request of an ended task, and updates its job and
+-- schedule.
 local function clean_up_options(task)
+  if option(task, OPTION.JOB) then leave_job(task) end
   local unique = option(task, OPTION.UNIQUE)
   if unique then release_unique_key(task, unique) end
   if unique and has_flag(task, FLAG.GOT_OWN_SIGNALS) then unread_signals.note_end(task, unique) end

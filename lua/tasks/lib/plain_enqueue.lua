@@ -5,6 +5,7 @@ This is the fast path of enqueues and spawns, see "Plain tasks" in lua/README.md
 For speed, it avoids the modules that tasks/lib/create_tasks uses, and writes the same data
 directly.
 ]]
+--- @import join_job from jobs/lib/members
 --- @import gone_marker from tasks/lib/mark_gone
 
 -- Appends an id to a ready list. Returns false if a key has the wrong type.
@@ -108,6 +109,7 @@ local function enqueue_plain(values, first)
     return false
   end
   report_plain(queue, name, id, #spec + 1 + #args)
+  if string.find(spec, ' ' .. OPTION.JOB .. '=', 1, true) then join_job(spec, { id }) end
   return true
 end
 

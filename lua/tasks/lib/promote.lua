@@ -12,6 +12,7 @@ Whenever a worker asks for tasks, that call also fires as many due timers as its
 --- @import add_event from lib/event
 --- @import set_work_left, spend_work, work_left from lib/work
 --- @import flows/lib/propagate_completion as flows
+--- @import continue_job_cancel from jobs/lib/cancel_job
 --- @import limits/lib/limit_state as limits
 --- @import limits/lib/ordered_waiting as order
 --- @import limits/lib/shared_limits as shared
@@ -192,6 +193,8 @@ local function run_due()
       flows.continue_retry(id)
     elseif kind == DUE.FLOW_CANCEL then
       flows.continue_cancel(id)
+    elseif kind == DUE.JOB_CANCEL then
+      continue_job_cancel(id)
     elseif kind == DUE.NEXT_EDGES then
       flows.propagate({ flows.resume(id, task) })
     elseif task then

@@ -12,6 +12,7 @@ never past the unique key's expiry.
 --- @import now from lib/clock
 --- @import add_event from lib/event
 --- @import adopt_blob from blobs/lib/adopt
+--- @import join_job, leave_job from jobs/lib/members
 --- @import limits/lib/limit_state as limits
 --- @import ordered_key_of from limits/lib/ordered_keys
 --- @import limits/lib/ordered_waiting as order
@@ -157,6 +158,8 @@ local function replace_task(id, candidate, args)
   end
   add_event(id, 'replaced', task)
   keep_budgets(candidate.stored_spec, { id })
+  leave_job(old)
+  join_job(candidate.stored_spec, { id })
 end
 
 return { replace_task = replace_task }

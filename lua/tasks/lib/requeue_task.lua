@@ -8,6 +8,7 @@ journal (see journal/lib/requeue), calls requeue_task, and ends with flush_chang
 --- @import flows/lib/propagate_completion as flows
 --- @import new_retry from flows/lib/retry_flow
 --- @import history/lib/runs as task_runs
+--- @import rejoin_job from jobs/lib/members
 --- @import limits/lib/limit_state as limits
 --- @import ordered_key_of from limits/lib/ordered_keys
 --- @import limits/lib/ordered_waiting as order
@@ -138,6 +139,7 @@ local function requeue_task(task, changes)
   local had_ended = has_ended(task)
   if had_ended then
     dead_letters.unlist(task.id)
+    rejoin_job(task)
     on_task_keys(task.id, 'PERSIST')
     -- Clear the reply list, because waiting clients were already notified when the task ended.
     task.reply_to = '-'

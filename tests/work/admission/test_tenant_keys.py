@@ -20,7 +20,7 @@ from coordq import (
 from coordq.base.handler_state import current_claims
 from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import current_tenant
 from tests.claims import claim_of
 from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, fail

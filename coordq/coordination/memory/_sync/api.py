@@ -98,7 +98,7 @@ from coordq.fleet.routing.similarity.embedder import Embedding
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options.model import tenant_for_memory
+from coordq.work.tasks.origin import tenant_for_memory
 from coordq.work.tasks.progress import parse_progress
 
 _SOLUTIONS_MAX: Final = 50

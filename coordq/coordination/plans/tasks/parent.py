@@ -22,6 +22,7 @@ from coordq.work.replay.spawn_calls import announce_spawn, as_spawn
 from coordq.work.tasks.calls.budgets import check_budget, update_budget
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options.builtin_names import task_suffix
+from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.shards.api import flush_outbox
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class ItemParent:
                 f"cannot have the tenant {template.spec.tenant!r}: leave out that option.",
                 option="tenant",
             )
-        return template.for_child_of(self._claim.id, self._claim.spec)
+        return template.for_child_of(self._claim.id, self._claim.spec, Origin.of(self._claim))
 
     async def new_child_id(self, start: str) -> str:
         """Returns an ID for a new child task, derived from the parent's ID and the key `start`.

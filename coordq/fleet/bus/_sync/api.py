@@ -12,7 +12,7 @@ from weakref import WeakSet
 from coordq.base import tracing
 from coordq.base.clock import monotonic
 from coordq.base.durations import Duration
-from coordq.base.handler_state import blocking_call_hook, waiting
+from coordq.base.handler_state import blocking_call_hook, is_served, waiting
 from coordq.base.ids import is_id, new_id, shard_of
 from coordq.base.number_validation import whole
 from coordq.engine import dry_run
@@ -57,6 +57,7 @@ from coordq.fleet.topology.access import AccessView
 from coordq.work.handlers.repeats import Outgoing, may_be_in_task, outgoing
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.question_cycle import order_resource
+from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 
 if TYPE_CHECKING:
@@ -173,7 +174,7 @@ class BusAPI(APIBase):
         if topology_check.needs_topology_check(topic, envelope):
             envelope = self._check_topology(topology_check.allowed, topic, envelope)
         with tracing.sending("publish", topic) as add_to_span:
-            message = publishing.new_message(self._shards, topic, body, envelope)
+            message = publishing.new_message(self._shards, topic, body, self._with_origin(envelope))
             add_to_span([message])
             if policy.once or causal is not None:
                 return (self._publish([message], policy, causal))[0]
@@ -208,10 +209,16 @@ class BusAPI(APIBase):
         if topology_check.any_needs_check(items, envelope):
             items = self._check_topology(topology_check.all_allowed, items, envelope)
         with tracing.sending("publish", None) as add_to_span:
-            messages = publishing.new_messages(self._shards, items, envelope)
+            messages = publishing.new_messages(self._shards, items, self._with_origin(envelope))
             add_to_span(messages)
             results = self._publish(messages, policy, causal)
         return call.complete(results, PublishResult) if call else results
+
+    def _with_origin(self, envelope: dict[str, Any]) -> dict[str, Any]:
+        """Keeps a handler's job and budgets from following a message into another namespace."""
+        if is_served(self._namespace):
+            return envelope
+        return {"origin": Origin.of_caller(self._namespace), **envelope}
 
     def _check_topology[T](self, check: Callable[..., T], *args: object) -> T:
         """Calls `check` with the agents' topology and `args`, and returns the result.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from coordq.base.content_hash import digest
-from coordq.base.ids import shard_of
+from coordq.base.ids import is_id, shard_of
 from coordq.engine.call import Call
 from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry
@@ -43,6 +43,18 @@ have different outcomes, the highest-ranked action is used, so a redelivery wins
 @lru_cache(maxsize=_SPECS)
 def _spec(channel: str, name: str, deliveries: int, tenant: str) -> TaskSpec:
     return TaskSpec(channel, name, max_attempts=deliveries, tenant=tenant)
+
+
+@lru_cache(maxsize=_SPECS)
+def _spec_in_job(
+    base: tuple[str, str, int, str], job_id: str, budgets: str, *, is_clean_up: bool
+) -> TaskSpec:
+    return replace(
+        _spec(*base),
+        job=job_id if is_id(job_id) else "",
+        is_clean_up=is_clean_up,
+        inherited_budgets=tuple(filter(is_id, budgets.split(","))),
+    )
 
 
 @dataclass(slots=True, eq=False)
@@ -256,7 +268,14 @@ class MessageClaim:
     def spec(self) -> TaskSpec:
         """A task spec for the executor, whose `max_attempts` is the delivery limit."""
         deliveries = self.max_deliveries or self.listener.max_deliveries
-        spec = _spec(self.message.channel, self.listener.name, deliveries, self.message.tenant)
+        message = self.message
+        base = message.channel, self.listener.name, deliveries, message.tenant
+        if message.job_id or message.budgets:
+            spec = _spec_in_job(
+                base, message.job_id, message.budgets, is_clean_up=message.is_clean_up
+            )
+        else:
+            spec = _spec(*base)
         if readings := self.message.other_readings:
             return replace(spec, headers={ambiguous_values.HEADER: readings})
         details = self.message.details

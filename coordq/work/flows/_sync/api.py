@@ -40,8 +40,9 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
-from coordq.work.tasks.options.model import DEFAULTS, current_budgets
+from coordq.work.tasks.options.model import DEFAULTS
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
@@ -171,8 +172,8 @@ class FlowsAPI(APIBase):
         timeout_s = to_seconds("on_full_timeout", on_full_timeout)
         compiled = to_compiled(flow, self._shards)
         with tracing.sending("run_flow", compiled.name) as note:
-            budgets = current_budgets(self._engine.namespace)
-            nodes = prepare_nodes(self._engine, compiled.nodes, budgets)
+            origin = Origin.of_caller(self._namespace)
+            nodes = prepare_nodes(self._engine, compiled.nodes, origin)
             compiled = replace(compiled, nodes=nodes)
             note([compiled])
             try:
@@ -334,8 +335,8 @@ class FlowsAPI(APIBase):
             node if node.parents or node.is_fallback else replace(node, parents=roots)
             for node in compiled.nodes
         ]
-        budgets = current_budgets(self._engine.namespace)
-        for call in calls.add_tasks(flow_id, prepare_nodes(self._engine, nodes, budgets)):
+        origin = Origin.of_caller(self._namespace)
+        for call in calls.add_tasks(flow_id, prepare_nodes(self._engine, nodes, origin)):
             self._engine.run(call)
         node_hooks.after_enqueue(self._client, nodes)
         return {node.key: node.id for node in nodes}

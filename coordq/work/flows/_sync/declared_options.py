@@ -22,14 +22,15 @@ from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
 from coordq.work.tasks.options.builtin_names import EXPAND
 from coordq.work.tasks.options.key_templates import filled_limits
-from coordq.work.tasks.options.model import TaskTemplate, current_tenant, warn_of_dropped_limits
+from coordq.work.tasks.options.model import TaskTemplate, warn_of_dropped_limits
 from coordq.work.tasks.options.spec import read_spec
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import NO_ORIGIN, Origin, current_tenant
 from coordq.work.tasks.result_refs import split_inputs
 
 
 def prepare_nodes(
-    engine: Engine, nodes: Sequence[CompiledNode], budgets: tuple[str, ...] = ()
+    engine: Engine, nodes: Sequence[CompiledNode], origin: Origin = NO_ORIGIN
 ) -> tuple[CompiledNode, ...]:
     """Applies the catalog's task options to nodes, and moves large arguments to the blob store.
 
@@ -37,8 +38,8 @@ def prepare_nodes(
     the handler's tenant.
 
     Args:
-        budgets: The budgets of the handler that adds the nodes. Not needed if the nodes become that
-            handler's children.
+        origin: What the nodes inherit from the handler that adds them. Not needed if they become
+            that handler's children.
 
     Raises:
         InvalidFlow: A task declares a unique key.
@@ -60,7 +61,7 @@ def prepare_nodes(
             if line not in by_spec_line:
                 by_spec_line[line] = _declared(catalog, node.key, template)
             template, delay_ms = by_spec_line[line]
-        template = inherit_tenant(template, tenant).under_budgets(budgets)
+        template = inherit_tenant(template, tenant).caused_by(origin)
         if template.spec.limit_templates:
             template = _with_filled_limits(template, node.args)
         if template is node.template:

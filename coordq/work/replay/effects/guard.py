@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordq.base.content_hash import digest
+from coordq.base.handler_state import current_step
 from coordq.work.journal.model import EFFECT, SPAWN, STEP, SUCCEEDED, Entry
 from coordq.work.replay.current import find_task_context
 from coordq.work.replay.effects.call_stack import (
@@ -25,7 +26,6 @@ from coordq.work.replay.effects.call_stack import (
     is_disposable,
 )
 from coordq.work.replay.effects.clients import ClientCall, watch_clients
-from coordq.work.replay.identity import current_step
 from coordq.work.replay.inspection.loop_watch import current_watch
 from coordq.work.replay.order.handler_order import ANSWER_CHECK
 from coordq.work.replay.sections import enclosing_ids

@@ -25,7 +25,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordq.base.handler_state import claims_of_caller, current_workspace, inherit_variables
+from coordq.base.handler_state import (
+    claims_of_caller,
+    current_step,
+    current_workspace,
+    inherit_variables,
+)
 from coordq.base.import_hooks import once
 from coordq.base.subprocesses import before_async_command
 from coordq.base.wording import join_names
@@ -47,7 +52,7 @@ from coordq.work.replay.files.file_versions import (
     disk_of,
     versions_of,
 )
-from coordq.work.replay.identity import current_section, current_step, running_task
+from coordq.work.replay.identity import current_section, running_task
 
 if TYPE_CHECKING:
     from coordq.work.replay.files.workspace import Workspace

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordq.base import clock
-from coordq.work.replay.identity import current_step, running_task
+from coordq.base.handler_state import current_step
+from coordq.work.replay.identity import running_task
 
 _current: Final[ContextVar[LoopWatch | None]] = ContextVar("coordq_loop_watch", default=None)
 _wrapped_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()

@@ -24,7 +24,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
-from coordq.base.handler_state import current_owner, inherit_variables, owner_of_caller
+from coordq.base.handler_state import (
+    current_owner,
+    current_step,
+    inherit_variables,
+    owner_of_caller,
+)
 from coordq.base.signatures import read_signature
 from coordq.base.subprocesses import SubprocessOwner, is_own_timeout
 from coordq.base.terminal import printable
@@ -34,7 +39,7 @@ from coordq.work.journal.model import FAILED, HANDLED, RETRYING, STEP, SUCCEEDED
 from coordq.work.journal.summary import dump_summary
 from coordq.work.replay.errors.final_errors import is_final, mark_final
 from coordq.work.replay.errors.stored_exceptions import dump_exception, load_exception
-from coordq.work.replay.identity import Occurrences, current_step
+from coordq.work.replay.identity import Occurrences
 from coordq.work.replay.inspection import activity
 from coordq.work.replay.observer import observers
 from coordq.work.replay.scope import DurableCall, Scope
@@ -137,6 +142,12 @@ class StepCall(DurableCall):
         self.is_over_budget = False
         self.is_abandoned = False
         """Whether the step ended without a result. A thread that is still running it must stop."""
+
+    @property
+    def outlives_cancel(self) -> bool:
+        """Whether this is a clean-up step, or inside one. What it starts is not cancelled."""
+        is_inside = self.parent is not None and self.parent.outlives_cancel
+        return self.is_after_stop or self.options.cleanup or is_inside
 
     @cached_property
     def return_type(self) -> ReturnType:

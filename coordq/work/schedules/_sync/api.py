@@ -26,7 +26,7 @@ from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import current_tenant
 from coordq.work.tasks.shards._sync.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

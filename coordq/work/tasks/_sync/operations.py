@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
-from coordq.base import inline
+from coordq.base import features, inline
 from coordq.base.clock import monotonic
 from coordq.base.handler_state import waiting
 from coordq.base.ids import shard_of
@@ -21,6 +22,8 @@ from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
 
 # -- Enqueuing tasks -------------------------------------------------------------------------------
+
+CANCEL_PAGES_MAX: Final = 5000
 
 
 def wait_for_room(
@@ -154,3 +157,13 @@ def list_approvals(engine: Engine, task_id: str) -> list[approvals_and_signals.A
             requests += page
             first = f"({after}" if after else ""
     return sorted(requests, key=lambda request: request.since_ms)
+
+
+def continue_cancellation(engine: Engine, shard: int) -> None:
+    """Fires a shard's due timers, which cancel the tasks that one call could not reach."""
+    with features.loading:
+        from coordq.work.tasks.calls.maintenance import promote_due
+    for _ in range(CANCEL_PAGES_MAX):
+        page = engine.run(promote_due(shard))
+        if page.due_in_ms != 0:
+            return

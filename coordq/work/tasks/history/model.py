@@ -51,12 +51,12 @@ class TaskSummary(JSONFields):
     """A task that has ended, without its arguments and its result."""
 
     JSON_HIDDEN: ClassVar = ("spec",)
-    JSON_PROPERTIES: ClassVar = ("name", "queue", "tenant", "created_ms")
+    JSON_PROPERTIES: ClassVar = ("name", "queue", "tenant", "job_id", "created_ms")
 
     id: str
     state: TaskState
     spec: TaskSpec
-    """A partial spec, containing only the queue, name, priority and tenant."""
+    """A partial spec, containing only the queue, name, priority, tenant and job."""
     started_ms: int | None
     """When the task's first run began, or None if it never ran."""
     ended_ms: int
@@ -84,6 +84,11 @@ class TaskSummary(JSONFields):
     def tenant(self) -> str | None:
         """The task's tenant, or None."""
         return self.spec.tenant or None
+
+    @property
+    def job_id(self) -> str:
+        """The ID of the task's job."""
+        return self.spec.job_id(self.id)
 
     @property
     def created_ms(self) -> int:

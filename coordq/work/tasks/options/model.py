@@ -2,8 +2,7 @@
 
 A `TaskTemplate` holds everything that tasks with the same name and options share, already validated
 and encoded, so that an enqueue only adds an ID and arguments. `table.py` defines the
-options, and `spec.py` defines the "spec line" that stores them. This module also finds the tenant
-and budgets that a new task inherits from the calling handler.
+options, and `spec.py` defines the "spec line" that stores them.
 """
 
 from __future__ import annotations
@@ -11,27 +10,18 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import settings, tracing
+from coordq.base import settings
 from coordq.base.durations import Duration, as_seconds
-from coordq.base.handler_state import (
-    UNKNOWN_TENANT,
-    claims_of_caller,
-    current_task_claim,
-    has_served_tenant,
-    owner_of_caller,
-    served_namespaces,
-    task_namespace,
-)
 from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
-from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
+from coordq.errors import InvalidInput, InvalidOption, InvalidSetting
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.options.builtin_names import RESERVED
 from coordq.work.tasks.options.key_templates import (
@@ -39,7 +29,7 @@ from coordq.work.tasks.options.key_templates import (
     has_templates,
     write_limit_templates,
 )
-from coordq.work.tasks.options.spec import MessageChain, TaskSpec, write_backoff, write_spec
+from coordq.work.tasks.options.spec import TaskSpec, write_backoff, write_spec
 from coordq.work.tasks.options.table import (
     DEPENDS_ON,
     DURATION_OPTIONS,
@@ -53,7 +43,7 @@ from coordq.work.tasks.options.values import DURATION_MAX_S, to_seconds, to_unix
 from coordq.work.values.headers import write_headers
 
 if TYPE_CHECKING:
-    from coordq.base.claim_protocols import CurrentClaim
+    from coordq.work.tasks.origin import Origin
 
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most this multiple of its `delay`, unless `unique_for` is set."""
@@ -143,104 +133,6 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     if "unique" in given and given["unique"] is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged
-
-
-def current_tenant() -> str:
-    """Returns the tenant of the handler that has made this call, or "" if there is none.
-
-    This function supplies the tenant for new tasks, messages and accesses to agent memory.
-
-    Raises:
-        Refused: The caller belongs to a tenant that cannot be determined (`unknown-tenant`).
-    """
-    claims = claims_of_caller()
-    if not claims:
-        # Reject calls from a background thread that a tenant's task started. The thread may go on
-        # to serve other tenants' tasks, so it is not safe to assume the starting task's tenant.
-        starter = owner_of_caller()
-        if starter is not None and any(_tenants_of(starter.claims)):
-            raise _unknown_tenant(
-                "A tenant's task has started this thread, but a thread does not inherit the "
-                "tenant. Use a ThreadPoolExecutor or asyncio.to_thread"
-            )
-        return _tenant_of_process()
-    tenants = _tenants_of(claims)
-    if len(tenants) > 1:
-        raise _unknown_tenant(
-            "This batch has tasks of several tenants. Use the memory of each task, as in "
-            "ctx.tasks[0].memory"
-        )
-    return tenants.pop()
-
-
-def _tenant_of_process() -> str:
-    """Returns the tenant of the task that has started this process, or "" if there is none."""
-    tenant = settings.get("TENANT") or ""
-    if tenant != UNKNOWN_TENANT:
-        return tenant and check_name("tenant", tenant)
-    if served_namespaces:  # A worker sets this value for its subprocesses, and not for itself.
-        return ""
-    raise _unknown_tenant(
-        "A worker that serves tenants has started this process in a way that lets several tasks "
-        "use it. Start it with subprocess.run, pass it COORDQ_TENANT"
-    )
-
-
-def tenant_for_memory() -> str:
-    """Returns the tenant to use for a call to the memory API.
-
-    This is `current_tenant` with a stricter check. In a worker that serves tenants, code that runs
-    outside a task or outlives its task could be acting for any tenant, and is rejected.
-
-    Raises:
-        Refused: The caller's tenant cannot be determined (`unknown-tenant`).
-    """
-    tenant = current_tenant()
-    if has_served_tenant.is_set():
-        claims = claims_of_caller()
-        # Detect a plain `threading.Thread` inside a worker. Such a thread inherits no context
-        # variables, so it has neither claims nor a `task_namespace`.
-        is_plain_thread = served_namespaces and not claims and task_namespace.get() is None
-        if is_plain_thread or getattr(claims, "is_detached", False):
-            raise _unknown_tenant(
-                "This worker serves tenants, and this code runs outside of a task or has outlived "
-                "it. Pass it ctx.memory"
-            )
-    return tenant
-
-
-def _tenants_of(claims: Sequence[CurrentClaim]) -> set[str]:
-    return {claim.spec.tenant for claim in claims}
-
-
-def _unknown_tenant(problem_and_advice: str) -> Refused:
-    return Refused(
-        f"{problem_and_advice}, or name the tenant with tenant= or memory.using(tenant=...).",
-        code="unknown-tenant",
-    )
-
-
-def current_budgets(namespace: str) -> tuple[str, ...]:
-    """Returns the IDs of the tasks whose budgets the currently running task counts against."""
-    claim = current_task_claim(namespace)
-    return () if claim is None else claim.spec.budget_owners(claim.id)
-
-
-def with_tenant(options: Mapping[str, Any], inherited: str) -> Mapping[str, Any]:
-    """Adds the `inherited` tenant to the options, unless they already specify a tenant.
-
-    Call this before filling the task's keys, which depend on the tenant.
-    """
-    if inherited and options.get("tenant") is None:
-        return {**options, "tenant": inherited}
-    return options
-
-
-def with_current_tenant(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Adds the result of `current_tenant()` to the options, unless they specify a tenant."""
-    if options.get("tenant") is not None:
-        return options
-    return with_tenant(options, current_tenant())
 
 
 def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -380,10 +272,29 @@ class TaskTemplate:
         line = f"{self.spec_line} {letter}={value}"
         return replace(self, spec=replace(self.spec, **changes), spec_line=line)
 
+    def caused_by(self, origin: Origin) -> TaskTemplate:
+        """Returns a copy with what the task inherits from the handler that enqueues it.
+
+        A task that has its own budget inherits no other. This lets a recurring task enqueue its
+        successor with a fresh budget. A spawned task, in contrast, always inherits its parent's.
+        """
+        template = self._with_budgets(origin.budgets) if self.spec.budget is None else self
+        if origin.trace:
+            template = replace(template, spec_line=template.line_with_trace(origin.trace))
+        if origin.chain and not self.spec.message_chain:
+            chain = origin.chain.encode()
+            template = template.with_field(OPTION.MESSAGE_CHAIN, chain, message_chain=chain)
+        origin = origin.for_tenant(self.spec.tenant)
+        if origin.job and not self.spec.job:
+            template = template.with_field(OPTION.JOB, origin.job, job=origin.job)
+            if origin.is_clean_up:
+                template = template.with_field(OPTION.IS_CLEAN_UP, 1, is_clean_up=True)
+        return template
+
     def for_child_of(
-        self, parent_id: str, parent: TaskSpec, *, nested: bool = True
+        self, parent_id: str, parent: TaskSpec, origin: Origin, *, nested: bool = True
     ) -> TaskTemplate:
-        """Returns a copy for a spawned task, which inherits its parent's budgets and plan items.
+        """Returns a copy for a spawned task, which also inherits its parent's plan items.
 
         Args:
             nested: Whether the child is one level deeper than its parent, rather than at depth 0.
@@ -391,7 +302,7 @@ class TaskTemplate:
         Raises:
             InvalidInput: The depth exceeds COORDQ_MAX_DEPTH (`depth-limit-exceeded`).
         """
-        child = self._with_budgets(parent.budget_owners(parent_id))
+        child = self._with_budgets(origin.budgets).caused_by(origin)
         child = child.with_field(OPTION.SPAWNED_BY, parent_id, parent=parent_id)
         if parent.plan_tasks:
             child = child.with_plan_tasks(parent.plan_tasks)
@@ -407,22 +318,6 @@ class TaskTemplate:
                 code="depth-limit-exceeded",
             )
         return child.with_field(OPTION.DEPTH, depth, depth=depth)
-
-    def with_message_chain(self, chain: MessageChain | None) -> TaskTemplate:
-        """Returns a copy that records the chain of messages that caused the task."""
-        if chain is None or self.spec.message_chain:
-            return self
-        encoded = chain.encode()
-        return self.with_field(OPTION.MESSAGE_CHAIN, encoded, message_chain=encoded)
-
-    def under_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
-        """Returns a copy that counts against the budgets of the handler that enqueues the task.
-
-        If the new task has its own budget, the template is returned unchanged. This lets a
-        recurring task enqueue its successor with a fresh budget. A spawned task, in contrast,
-        always inherits its parent's budgets.
-        """
-        return self._with_budgets(owners) if self.spec.budget is None else self
 
     def _with_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
         if not owners or self.spec.inherited_budgets:
@@ -446,12 +341,11 @@ class TaskTemplate:
         spec = replace(self.spec, plan_tasks=tasks)
         return replace(self, spec=spec, spec_line=line + prefix + ",".join(tasks))
 
-    def line_with_trace(self) -> str:
-        """Returns `spec_line` with the current trace context added to the task's headers.
+    def line_with_trace(self, context: Mapping[str, str]) -> str:
+        """Returns `spec_line` with a trace context added to the task's headers.
 
         The line is unchanged if there is no trace, or if the task has a `traceparent` header.
         """
-        context = tracing.current_context()
         headers = self.spec.headers
         if not context or "traceparent" in headers:
             return self.spec_line

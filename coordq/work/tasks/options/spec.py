@@ -81,6 +81,10 @@ class TaskSpec:
     """The budget given at enqueue time. `client.tasks.budgets` returns the current cap."""
     inherited_budgets: tuple[str, ...] = ()
     """The IDs of the other tasks whose budgets this task counts against, outermost first."""
+    job: str = ""
+    """The ID of the job that the task has joined, if any. See `job_id`."""
+    is_clean_up: bool = False
+    """Whether a clean-up step has caused the task, which then runs even if its job is cancelled."""
     flow: str = ""
     """The ID of the task's flow, if any."""
     edges: tuple[str, ...] = ()
@@ -149,6 +153,13 @@ class TaskSpec:
     """The only agent that may run the task. "" means any matching agent."""
     plan_tasks: tuple[str, ...] = ()
     """`<plan>@<task_id>` for each plan item that the task belongs to, outermost first."""
+
+    def job_id(self, task_id: str) -> str:
+        """Returns the ID of the job of the task with this spec.
+
+        A task that no handler has caused starts a job. So does a flow, for all of its nodes.
+        """
+        return self.job or self.flow or task_id
 
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
@@ -247,6 +258,8 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.COST: "" if spec.cost == 1 else format_decimal(spec.cost),
         OPTION.BUDGET: "" if spec.budget is None else format_decimal(spec.budget),
         OPTION.INHERITED_BUDGETS: ",".join(spec.inherited_budgets),
+        OPTION.JOB: spec.job,
+        OPTION.IS_CLEAN_UP: "1" if spec.is_clean_up else "",
         OPTION.FLOW: spec.flow,
         OPTION.EDGES: ",".join(spec.edges),
         OPTION.CONDITIONS: quote("\n".join(spec.conditions)),
@@ -313,6 +326,8 @@ def _parse(line: bytes) -> TaskSpec:
         cost=1.0 if cost is None else check_shape(float(cost), float),
         budget=None if budget is None else check_shape(float(budget), float),
         inherited_budgets=tuple(filter(is_id, budget_owners)),
+        job=job if is_id(job := options.get(OPTION.JOB, "")) else "",
+        is_clean_up=OPTION.IS_CLEAN_UP in options,
         flow=options.get(OPTION.FLOW, ""),
         edges=tuple(filter(None, options.get(OPTION.EDGES, "").split(","))),
         conditions=() if conditions is None else tuple(unquote(conditions).split("\n")),

@@ -14,6 +14,7 @@ from coordq.work.replay.spawn_calls import as_spawn, spawn_many
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.origin import Origin
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -86,7 +87,9 @@ def spawn(shard: ShardClient, parent: Claim, key: str = "child", **how: Any) -> 
 def running_child(shard: ShardClient, parent: Claim, key: str = "child", **options: Any) -> Claim:
     """Spawn and claim a task that names its parent, and counts against its budgets."""
     request = task_request("child", id=child_id(parent.id, key), **options)
-    template = request.template.for_child_of(parent.id, parent.spec, nested=False)
+    template = request.template.for_child_of(
+        parent.id, parent.spec, Origin.of(parent), nested=False
+    )
     request = request._replace(template=template)
     child = SpawnRequest("child", {}, key, has_key=True, after=(), options=options)
     shard.run(as_spawn(enqueue(request), parent.key, child, request.id))

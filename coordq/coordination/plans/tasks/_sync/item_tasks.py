@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from coordq.base import clock
+from coordq.base import clock, tracing
 from coordq.base.ids import new_id
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.tasks import calls
@@ -34,7 +34,8 @@ from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.options.key_templates import fill_keys
-from coordq.work.tasks.options.model import template_of_call, with_current_tenant
+from coordq.work.tasks.options.model import template_of_call
+from coordq.work.tasks.origin import with_current_tenant
 from coordq.work.values.payload import dump_args
 
 READ_MAX: Final = 100
@@ -69,7 +70,9 @@ class ItemTasks:
         if name != CLAIM_TASK:
             options = with_current_tenant(options)
         template = template_of_call(name, fill_keys(name, args, options))
-        spec_line = f"{template.line_with_trace()} {OPTION.PLAN}={self.plan}"
+        spec_line = (
+            f"{template.line_with_trace(tracing.current_context())} {OPTION.PLAN}={self.plan}"
+        )
         template = replace(template, spec_line=spec_line)
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 

@@ -24,7 +24,7 @@ from coordq.errors import CoordqError
 from coordq.work.limits.calls import get_limits
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.model import read_task
-from coordq.work.tasks.options.model import current_tenant
+from coordq.work.tasks.origin import current_tenant
 
 if TYPE_CHECKING:
     from coordq.work.tasks.results._sync.cycle_detector import CycleDetector

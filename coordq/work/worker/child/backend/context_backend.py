@@ -59,8 +59,9 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.options.builtin_names import DJANGO_TASK
-from coordq.work.tasks.options.model import with_tenant, without_shedding
+from coordq.work.tasks.options.model import without_shedding
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import Origin, with_tenant
 from coordq.work.tasks.resolve_inputs import resolve_outcomes
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
@@ -276,7 +277,7 @@ class ContextBackend:
             from coordq.work.worker.child.backend.flow_calls import add_node
 
             call = await add_node(self._engine, claim, child, task_id)
-            if await self._try_join_flow(as_spawn(call, claim.key, child, task_id, **journaled)):
+            if await self._try_joorigin(as_spawn(call, claim.key, child, task_id, **journaled)):
                 return task_id
         request, delay_s = await self._build_child(claim, child)
         request = await blobs.store_args(self._engine, request)
@@ -320,10 +321,13 @@ class ContextBackend:
         request = self._task_builder.build(name, args, options, near=near)
         shard = None if child.after else shard_of(request.id)
         task_id = child_id(claim.id, child.key, shard)
-        template = request.template.for_child_of(claim.id, claim.spec, nested=not child.detached)
+        origin = Origin.of(claim).without_job() if child.detached else Origin.of(claim)
+        template = request.template.for_child_of(
+            claim.id, claim.spec, origin, nested=not child.detached
+        )
         return request._replace(id=task_id, template=template), delay_s
 
-    async def _try_join_flow(self, add_child: Call[Any]) -> bool:
+    async def _try_joorigin(self, add_child: Call[Any]) -> bool:
         """Adds a child task to its parent's flow.
 
         Returns False if the flow has already succeeded or failed, which happens when a flow's
@@ -458,10 +462,12 @@ class ContextBackend:
         from coordq.work.flows.calls import add_tasks
         from coordq.work.flows.declared_options import prepare_nodes
 
-        prepared = list(await prepare_nodes(self._engine, nodes))
+        # The nodes of a flow that is a job by itself need not name the job, and so cost less.
+        origin = Origin.of(claim) if claim.spec.job else Origin.of(claim).without_job()
+        prepared = list(await prepare_nodes(self._engine, nodes, origin._replace(budgets=())))
         if claim.spec.inherited_budgets:
             for index, node in enumerate(prepared):
-                template = node.template.for_child_of(claim.id, claim.spec, nested=False)
+                template = node.template.for_child_of(claim.id, claim.spec, origin, nested=False)
                 prepared[index] = replace(node, template=template)
         try:
             for call in add_tasks(claim.spec.flow, prepared, edges, added_by=claim.key):

@@ -15,6 +15,7 @@ from coordq.work.flows.model import CompiledNode, Edge
 from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.replay.context_protocols import SpawnRequest
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.origin import Origin
 
 
 async def add_node(
@@ -28,7 +29,7 @@ async def add_node(
     template, delay_ms, args = checked.template, checked.delay_ms, checked.args
     if checked.hooks and child.hooks:
         template, delay_ms, args = checked.hooks.encode(*child.hooks.before())
-    template = template.for_child_of(claim.id, claim.spec)
+    template = template.for_child_of(claim.id, claim.spec, Origin.of(claim))
     node = CompiledNode(task_id, key, template, args, delay_ms=delay_ms, parents=parents)
     (call,) = add_tasks(claim.spec.flow, await prepare_nodes(engine, [node]))
     return call

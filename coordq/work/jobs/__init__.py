@@ -1,0 +1,1 @@
+"""Jobs: a first task and all that it causes."""

@@ -1,0 +1,96 @@
+"""`client.jobs`: a first task and all that it causes."""
+
+# This module has a sync twin: run scripts/generate after a change.
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Self
+
+from coordq.base.ids import Id, shard_of
+from coordq.base.names import check_is_text
+from coordq.engine import keys
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.errors import NotFound
+from coordq.work.jobs import calls
+from coordq.work.jobs import keys as job_keys
+from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.queries import check_task_id
+from coordq.work.tasks.history.api import find_summary
+from coordq.work.tasks.model import read_task
+from coordq.work.tasks.shards.api import flush_outboxes
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+
+class AsyncJob:
+    """A first task and all that it causes. Get it from `client.jobs.get` or `ctx.job`."""
+
+    def __init__(self, client: AsyncClient, job_id: str) -> None:
+        self._client = client
+        self._engine = client.engine
+        self.id = job_id
+        """The ID of the job's first task, or of its flow if it began with one."""
+
+    async def cancel(self, reason: str = "cancelled by request") -> None:
+        """Stops all tasks and messages of the job, and any that it causes from now on.
+
+        Clean-up steps still run, and so do the tasks that they start. Retrying one of the job's
+        tasks lifts the cancellation.
+        """
+        engine = self._engine
+        await engine.run(calls.cancel_job(self.id, check_is_text("reason", reason)))
+        await flush_outboxes(engine, shard_of(self.id))
+        for shard in range(engine.shards):
+            await operations.continue_cancellation(engine, shard)
+            await flush_outboxes(engine, shard)
+
+    def __repr__(self) -> str:
+        return f"AsyncJob({self.id!r})"
+
+
+class AsyncJobsAPI(AsyncAPIBase):
+    """The jobs of a namespace."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        super().__init__(client.engine)
+        self._client = client
+
+    @classmethod
+    def _for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
+
+    async def get(self, task_id: Id) -> AsyncJob:
+        """Returns a job, given its ID or the ID of any of its tasks.
+
+        Raises:
+            NotFound: There is no such job, or all that it stored has expired (`job-not-found`).
+        """
+        task_id = check_task_id(task_id)
+        if shard_of(task_id) < self._shards:
+            if record := (await blobs.read_records(self._engine, [task_id]))[task_id]:
+                return self._handle(read_task(task_id, record).job_id)
+            if summary := await find_summary(self._engine, task_id):
+                return self._handle(summary.job_id)
+            if await self._has_data(task_id):
+                return self._handle(task_id)
+        raise NotFound(
+            f"There is no job {task_id}: it never existed, was erased, or ended too long ago. "
+            "`coordq history info` shows how far back the history reaches.",
+            code="job-not-found",
+            id=task_id,
+        )
+
+    def _handle(self, job_id: str) -> AsyncJob:
+        return AsyncJob(self._client, job_id)
+
+    async def _has_data(self, job_id: str) -> bool:
+        """Returns whether a job exists that is a flow, or has outlived its first task."""
+        for shard in range(self._shards):
+            root = keys.root(self._namespace, shard)
+            known_by = keys.flow(root, job_id), job_keys.job_members(root, job_id)
+            if await self._engine.execute(shard, "EXISTS", *known_by):
+                return True
+        return False

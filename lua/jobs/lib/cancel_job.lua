@@ -1,0 +1,58 @@
+--[[
+jobs/lib/cancel_job: cancels this shard's tasks of a job, a page at a time.
+
+The timer DUE.JOB_CANCEL continues the work. See jobs/lib/members for the keys.
+]]
+--- @import now_text from lib/clock
+--- @import spend_work, work_left from lib/work
+--- @import flows/lib/propagate_completion as flows
+--- @import job_of, take_members_to_cancel from jobs/lib/members
+--- @import cancel_task from tasks/lib/cancel
+--- @import add_flag, has_ended, load_head, load_record, option from tasks/lib/record
+
+-- Starts to cancel a flow, if the job has started it. The flow then ends as cancelled, and not as
+-- failed. A flow to which the job has only added nodes continues.
+local function cancel_own_flow(flow, job, reason)
+  local key = KEYS[1] .. 'flow:' .. flow
+  local state, cancelled_at = unpack(redis.pcall('HMGET', key, 'state', 'cancel'))
+  if state ~= 'running' or cancelled_at then return end
+  local first_node = load_head(redis.call('LINDEX', key .. ':ids', 0) or '')
+  if flow ~= job and not (first_node and job_of(first_node) == job) then return end
+  redis.call('HSET', key, 'cancel', now_text)
+  flows.cancel_page(flow, 0, 1, reason, 0, '')
+end
+
+-- Cancels the next page of a cancelled job's members.
+local function continue_job_cancel(job)
+  local reason = redis.call('MGET', KEYS[1] .. 'job-cancelled:' .. job)[1]
+  if not reason then return end
+  -- Leave half of the work budget for the tasks that wait for the cancelled ones.
+  local amount = math.max(1, math.floor(work_left() / WORK.PER_TRANSITION / 2))
+  local ids = take_members_to_cancel(job, amount)
+  for _, id in ipairs(ids) do
+    local head = load_head(id)
+    local flow = head and option(head, OPTION.FLOW)
+    if flow then cancel_own_flow(flow, job, reason) end
+    local task = load_record(id)
+    if task and not has_ended(task) then
+      -- With this flag, a child continues when its parent is retried.
+      if option(task, OPTION.SPAWNED_BY) then add_flag(task, FLAG.CANCELLED_WITH_PARENT) end
+      cancel_task(task, reason)
+    else
+      redis.call('ZREM', KEYS[1] .. 'job-members:' .. job, id)
+    end
+    spend_work(WORK.PER_TRANSITION)
+  end
+  if #ids == amount then redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job) end
+end
+
+-- Marks a job as cancelled on this shard, and starts to cancel its tasks.
+local function cancel_job(job, reason)
+  redis.call('SET', KEYS[1] .. 'job-cancelled:' .. job, reason, 'PX', 'JOBS.CANCEL_KEPT_MS')
+  local first_task = load_record(job)
+  if first_task and not has_ended(first_task) then cancel_task(first_task, reason) end
+  cancel_own_flow(job, job, reason)
+  continue_job_cancel(job)
+end
+
+return { continue_job_cancel = continue_job_cancel, cancel_job = cancel_job }

@@ -1,0 +1,75 @@
+--[[
+jobs/lib/members: tracks the unfinished tasks of each job, so that a cancel can reach them.
+
+A *job* is a first task and all that it causes. The other tasks name the job in OPTION.JOB. Each
+shard keeps track of its own tasks, so that joining a job is atomic with the creation of a task:
+
+  ZSET job-members:<job>      the unfinished tasks with OPTION.JOB. The score is TO_CANCEL, or
+                              LEFT_ALONE if the task was told to stop, or has OPTION.IS_CLEAN_UP
+  STRING job-cancelled:<job>  the reason for which the job was cancelled. It is on every shard, and
+                              lasts JOBS.CANCEL_KEPT_MS or until one of the job's tasks is retried
+
+The first task is not listed, so that a task which causes nothing pays nothing.
+]]
+--- @import now_text from lib/clock
+--- @import send_to_other_shards from shards/lib/outbox
+--- @import option from tasks/lib/record
+
+local TO_CANCEL, LEFT_ALONE = '0', '1'
+
+local function job_of(task)
+  return option(task, OPTION.JOB) or option(task, OPTION.FLOW) or task.id
+end
+
+-- Adds the new tasks `ids` to the job that their spec line names, if any. If the job is cancelled,
+-- a timer cancels them too, which is normally before anything claims them.
+local function join_job(spec, ids)
+  local job = string.match(spec, ' ' .. OPTION.JOB .. '=(%w+)')
+  if not job or #ids == 0 then return end
+  local is_clean_up = string.find(spec, ' ' .. OPTION.IS_CLEAN_UP .. '=', 1, true)
+  local members = {}
+  for _, id in ipairs(ids) do
+    members[#members + 1] = is_clean_up and LEFT_ALONE or TO_CANCEL
+    members[#members + 1] = id
+  end
+  redis.pcall('ZADD', KEYS[1] .. 'job-members:' .. job, unpack(members))
+  if redis.call('EXISTS', KEYS[1] .. 'job-cancelled:' .. job) == 1 then
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job)
+  end
+end
+
+local function leave_job(task)
+  local job = option(task, OPTION.JOB)
+  if job then redis.pcall('ZREM', KEYS[1] .. 'job-members:' .. job, task.id) end
+end
+
+local function lift_cancel(job)
+  return redis.call('DEL', KEYS[1] .. 'job-cancelled:' .. job) == 1
+end
+
+-- Adds a retried task to its job again. Whoever retries it wants it to run, with all that it
+-- causes, so the job is no longer cancelled.
+local function rejoin_job(task)
+  local job = job_of(task)
+  if lift_cancel(job) then send_to_other_shards('lift-job-cancel', job) end
+  join_job(task.options, { task.id })
+end
+
+-- Returns up to `amount` members that a cancel has yet to reach, and notes that it has.
+local function take_members_to_cancel(job, amount)
+  local key = KEYS[1] .. 'job-members:' .. job
+  local ids = redis.pcall('ZRANGEBYSCORE', key, TO_CANCEL, TO_CANCEL, 'LIMIT', 0, amount)
+  for _, id in ipairs(ids) do
+    redis.call('ZADD', key, LEFT_ALONE, id)
+  end
+  return ids
+end
+
+return {
+  job_of = job_of,
+  join_job = join_job,
+  leave_job = leave_job,
+  lift_cancel = lift_cancel,
+  rejoin_job = rejoin_job,
+  take_members_to_cancel = take_members_to_cancel,
+}
