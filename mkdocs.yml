@@ -97,6 +97,7 @@ nav:
       - Agents that work together:
           - agents/teamwork.md
           - agents/plan-claims.md
+          - agents/jobs.md
           - agents/messages.md
           - agents/sessions.md
           - agents/registry.md
@@ -209,6 +210,7 @@ nav:
           - reference/api/client.md
           - reference/api/tasks.md
           - reference/api/history.md
+          - reference/api/jobs.md
           - reference/api/catalog.md
           - reference/api/queues.md
           - reference/api/dead_letters.md

@@ -118,6 +118,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.jobs._sync.api import Job as Job
     from coordq.work.jobs.api import AsyncJob as AsyncJob
+    from coordq.work.jobs.model import JobStatus as JobStatus
     from coordq.work.journal.model import StepRecord as StepRecord
     from coordq.work.journal.output.model import OutputItem as OutputItem
     from coordq.work.journal.resume.model import ResumePreview as ResumePreview
@@ -191,6 +192,7 @@ _MODULE_OF = {
     "Flow": "coordq.work.flows.flow",
     "FlowHandle": "coordq.work.flows._sync.api",
     "Job": "coordq.work.jobs._sync.api",
+    "JobStatus": "coordq.work.jobs.model",
     "GossipEvent": "coordq.coordination.gossip.model",
     "GossipMember": "coordq.coordination.gossip.model",
     "INJECTED": "coordq.work.handlers.injection",

@@ -146,7 +146,6 @@ LUA_KEYS = {
         "Turns by the nonces of their calls: HASH of nonce to `<turn> <message>`."
     ),
     "bus:version": "A counter that grows when a group or a capacity changes: STRING.",
-    "approvals": "The tasks that wait for an approval: ZSET, all scores 0.",
     "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
     "blocked-claim:<task_id>": "The last claim of an item that was blocked: STRING, expires.",
     "output-readers:<task_id>": "The clients that wait for a quiet task to emit: SET, expires.",

@@ -117,6 +117,11 @@ def due(root: str) -> str:
     return f"{root}due"
 
 
+def approvals(root: str) -> str:
+    """The ZSET of the tasks that wait for an approval. All scores are 0."""
+    return f"{root}approvals"
+
+
 def lease(root: str) -> str:
     """The ZSET of claims, each as `<task ID>|<fencing token>`.
 

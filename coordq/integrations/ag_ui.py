@@ -156,6 +156,7 @@ async def _open_interrupts(client: AsyncClient, task_id: str, cursor: str) -> li
             metadata={"key": request.key, "proposal": request.proposal},
         )
         for request in await client.tasks.approvals(task_id)
+        if request.task_id == task_id
     ]
 
 

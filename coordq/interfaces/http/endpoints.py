@@ -209,6 +209,7 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
         shown["approvals"] = [
             {"id": asked.id, "key": asked.key, "proposal": asked.proposal}
             for asked in await policy.client.tasks.approvals(task.id)
+            if asked.task_id == task.id
         ]
     return shown
 

@@ -1088,14 +1088,22 @@ class TasksAPI(APIBase):
     # -- Approving and signalling tasks ------------------------------------------------------------
 
     def approvals(self, task_id: Id = "") -> builtins.list[ApprovalRequest]:
-        """Returns the pending approvals, oldest first. `task_id` selects one task or flow."""
+        """Returns the pending approvals, oldest first.
+
+        `task_id` selects one task or flow. If that has started a job, the approvals of the job's
+        other tasks are included, so answer each request with its own `task_id`.
+        """
         task_id = as_id(task_id)
         requests = operations.list_approvals(self._engine, task_id)
-        if task_id and not requests:
-            with features.loading:
-                from coordq.work.flows._sync.approvals import list_flow_approvals
-            requests = list_flow_approvals(self._engine, task_id)
-        return requests
+        if not task_id:
+            return requests
+        with features.loading:
+            from coordq.work.flows._sync.approvals import list_flow_approvals
+            from coordq.work.jobs._sync.members import list_member_approvals
+        requests = requests or list_flow_approvals(self._engine, task_id)
+        requests += list_member_approvals(self._engine, task_id)
+        distinct = {(request.task_id, request.id): request for request in requests}
+        return sorted(distinct.values(), key=lambda request: request.since_ms)
 
     def approve(
         self,

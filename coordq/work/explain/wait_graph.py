@@ -65,17 +65,21 @@ async def find_deadlocks(engine: AsyncEngine) -> list[Deadlock]:
     return (await _search(engine, first_ids)).find_all()
 
 
+async def find_awaited_ids(engine: AsyncEngine, subject: str) -> list[str]:
+    """Returns the IDs of all that a task or flow waits for, even indirectly."""
+    now_ms = await engine.now_ms()
+    graph = await WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
+    return [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
+
+
 async def find_awaited_held_tasks(engine: AsyncEngine, subject: str) -> list[str]:
     """Returns the held tasks that a task or flow waits for, even indirectly, oldest first."""
     indexes = [keys.held(keys.root(engine.namespace, shard)) for shard in range(engine.shards)]
     sizes = [await engine.execute(shard, "ZCARD", key) for shard, key in enumerate(indexes)]
     if not any(sizes):
         return []
-    now_ms = await engine.now_ms()
-    graph = await WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
-    awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
     held: list[str] = []
-    for ids in by_shard(awaited):
+    for ids in by_shard(await find_awaited_ids(engine, subject)):
         shard = shard_of(ids[0])
         scores = await engine.execute(shard, "ZMSCORE", indexes[shard], *ids)
         held += (one for one, score in zip(ids, scores, strict=True) if score)

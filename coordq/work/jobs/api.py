@@ -8,13 +8,17 @@ from typing import TYPE_CHECKING, Self
 
 from coordq.base.ids import Id, shard_of
 from coordq.base.names import check_is_text
+from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import NotFound
 from coordq.work.jobs import calls
 from coordq.work.jobs import keys as job_keys
+from coordq.work.jobs.members import read_status
+from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.model import read_task
@@ -32,6 +36,18 @@ class AsyncJob:
         self._engine = client.engine
         self.id = job_id
         """The ID of the job's first task, or of its flow if it began with one."""
+
+    async def status(self, *, limit: int = 100) -> JobStatus:
+        """Returns whether the job is cancelled, and up to `limit` of its unfinished tasks."""
+        return await read_status(self._engine, self.id, whole("limit", limit, least=1))
+
+    async def why(self) -> str:
+        """Explains what the job waits for, like `client.tasks.why` of its first task."""
+        return await self._client.tasks.why(self.id)
+
+    async def approvals(self) -> list[ApprovalRequest]:
+        """Returns the approvals that the job's tasks wait for, oldest first."""
+        return await self._client.tasks.approvals(self.id)
 
     async def cancel(self, reason: str = "cancelled by request") -> None:
         """Stops all tasks and messages of the job, and any that it causes from now on.

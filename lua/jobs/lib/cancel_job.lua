@@ -6,7 +6,7 @@ The timer DUE.JOB_CANCEL continues the work. See jobs/lib/members for the keys.
 --- @import now_text from lib/clock
 --- @import spend_work, work_left from lib/work
 --- @import flows/lib/propagate_completion as flows
---- @import job_of, take_members_to_cancel from jobs/lib/members
+--- @import cancel_reason, job_of, take_members_to_cancel from jobs/lib/members
 --- @import cancel_task from tasks/lib/cancel
 --- @import add_flag, has_ended, load_head, load_record, option from tasks/lib/record
 
@@ -22,25 +22,29 @@ local function cancel_own_flow(flow, job, reason)
   flows.cancel_page(flow, 0, 1, reason, 0, '')
 end
 
+-- Cancels a member of a cancelled job. Returns its record, or nil if it had ended already.
+local function cancel_member(id, job, reason)
+  local head = load_head(id)
+  local flow = head and option(head, OPTION.FLOW)
+  if flow then cancel_own_flow(flow, job, reason) end
+  local task = load_record(id)
+  if not task or has_ended(task) then return nil end
+  -- With this flag, a child continues when its parent is retried.
+  if option(task, OPTION.SPAWNED_BY) then add_flag(task, FLAG.CANCELLED_WITH_PARENT) end
+  cancel_task(task, reason)
+  return task
+end
+
 -- Cancels the next page of a cancelled job's members.
 local function continue_job_cancel(job)
-  local reason = redis.call('MGET', KEYS[1] .. 'job-cancelled:' .. job)[1]
+  local reason = cancel_reason(job)
   if not reason then return end
   -- Leave half of the work budget for the tasks that wait for the cancelled ones.
   local amount = math.max(1, math.floor(work_left() / WORK.PER_TRANSITION / 2))
   local ids = take_members_to_cancel(job, amount)
   for _, id in ipairs(ids) do
-    local head = load_head(id)
-    local flow = head and option(head, OPTION.FLOW)
-    if flow then cancel_own_flow(flow, job, reason) end
-    local task = load_record(id)
-    if task and not has_ended(task) then
-      -- With this flag, a child continues when its parent is retried.
-      if option(task, OPTION.SPAWNED_BY) then add_flag(task, FLAG.CANCELLED_WITH_PARENT) end
-      cancel_task(task, reason)
-    else
-      redis.call('ZREM', KEYS[1] .. 'job-members:' .. job, id)
-    end
+    local is_stale = not cancel_member(id, job, reason)
+    if is_stale then redis.call('ZREM', KEYS[1] .. 'job-members:' .. job, id) end
     spend_work(WORK.PER_TRANSITION)
   end
   if #ids == amount then redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job) end
@@ -55,4 +59,8 @@ local function cancel_job(job, reason)
   continue_job_cancel(job)
 end
 
-return { continue_job_cancel = continue_job_cancel, cancel_job = cancel_job }
+return {
+  cancel_member = cancel_member,
+  continue_job_cancel = continue_job_cancel,
+  cancel_job = cancel_job,
+}

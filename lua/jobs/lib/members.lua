@@ -21,8 +21,13 @@ local function job_of(task)
   return option(task, OPTION.JOB) or option(task, OPTION.FLOW) or task.id
 end
 
+-- Returns the reason for which a job was cancelled, or false.
+local function cancel_reason(job)
+  return redis.call('MGET', KEYS[1] .. 'job-cancelled:' .. job)[1]
+end
+
 -- Adds the new tasks `ids` to the job that their spec line names, if any. If the job is cancelled,
--- a timer cancels them too, which is normally before anything claims them.
+-- a timer cancels them too.
 local function join_job(spec, ids)
   local job = string.match(spec, ' ' .. OPTION.JOB .. '=(%w+)')
   if not job or #ids == 0 then return end
@@ -33,7 +38,7 @@ local function join_job(spec, ids)
     members[#members + 1] = id
   end
   redis.pcall('ZADD', KEYS[1] .. 'job-members:' .. job, unpack(members))
-  if redis.call('EXISTS', KEYS[1] .. 'job-cancelled:' .. job) == 1 then
+  if cancel_reason(job) then
     redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job)
   end
 end
@@ -67,6 +72,7 @@ end
 
 return {
   job_of = job_of,
+  cancel_reason = cancel_reason,
   join_job = join_job,
   leave_job = leave_job,
   lift_cancel = lift_cancel,

@@ -20,6 +20,8 @@ both. coordq/work/tasks/calls/claim.py parses the granted records.
 --- @import now from lib/clock
 --- @import add_event from lib/event
 --- @import load_preference from agents/lib/claim_preference
+--- @import cancel_member from jobs/lib/cancel_job
+--- @import cancel_reason from jobs/lib/members
 --- @import checks_left, spend_checks from limits/lib/checks
 --- @import limits/lib/limit_admission as admission
 --- @import limits/lib/limit_state as limits
@@ -31,8 +33,8 @@ both. coordq/work/tasks/calls/claim.py parses the granted records.
 --- @import push_ready from tasks/lib/push_ready
 --- @import change_counter, get_queue_settings from tasks/lib/queue
 --- @import rank_list, ready_ms_of, route_of, wake_workers from tasks/lib/ready_lists
---- @import add_flag, format_record, has_flag, is_worker_child, load_record from tasks/lib/record
---- @import option, parse_record, remove_flag, save_record from tasks/lib/record
+--- @import add_flag, format_record, has_ended, has_flag, is_worker_child from tasks/lib/record
+--- @import load_record, option, parse_record, remove_flag, save_record from tasks/lib/record
 --- @import tasks/lib/reroute as reroute
 --- @import tasks/lib/tenant_fairness as fairness
 
@@ -210,11 +212,27 @@ local function leave_to_workers(task, entry)
   wake_workers(task.queue, list, 1)
 end
 
+-- Cancels a ready task if its job is cancelled, since the cancel of a large job takes a while to
+-- reach every task. Returns the task's record, or nil if the task has ended.
+local function unless_job_is_cancelled(task)
+  local job = option(task, OPTION.JOB)
+  local reason = job and cancel_reason(job)
+  if not reason or option(task, OPTION.IS_CLEAN_UP) then return task end
+  spend_checks(2)
+  task = cancel_member(task.id, job, reason)
+  return task and not has_ended(task) and task or nil
+end
+
 -- Adds a ready task to the batch being claimed, `choice.tasks`. The task is left out if another
--- process has to run it, or if one of its limits delays or ends it.
+-- process has to run it, or if its job or one of its limits delays or ends it.
 local function take_task(task, entry, choice)
   local AT_SIGN = 64
   bytes_left = bytes_left - #task.text
+  if task.options ~= '' then task = unless_job_is_cancelled(task) end
+  if not task then
+    choice.seen[string.sub(entry, 1, LENGTH.ID)] = true
+    return
+  end
   if is_outside_claim and has_flag(task, FLAG.BEGUN_BY_WORKER) then
     return leave_to_workers(task, entry)
   end

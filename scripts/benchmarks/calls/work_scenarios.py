@@ -199,6 +199,24 @@ async def durable_task(run: ScenarioRun) -> None:
     await task.cancel()
 
 
+@durable.task
+async def cause_many(ctx: coordq.Context, amount: int) -> None:
+    """Gives its job this many members, which no worker runs."""
+    items = [("other", {})] * amount
+    await ctx.client.tasks.enqueue_many(items, queue=ctx.queue)
+
+
+@scenario
+async def large_job(run: ScenarioRun) -> None:
+    """A job with as many members as the largest flow has nodes, which is read and cancelled."""
+    task = await run.client.tasks.enqueue("cause_many", {"amount": run.sizes.nodes}, queue=run.name)
+    await run.work(durable)
+    job = await run.client.jobs.get(task.id)
+    await job.why()
+    await job.approvals()
+    await job.cancel()
+
+
 @with_values
 async def shared_calls(run: ScenarioRun) -> None:
     """Tasks whose chunks and spawns share their calls."""

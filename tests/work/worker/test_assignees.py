@@ -104,7 +104,7 @@ def test_an_orchestrator_names_the_absent_assignee_that_it_waits_for(client: Cli
     with InProcessWorker(client, lead, reviewer("rita"), reviewer("ravi")):
         ids = [client.tasks.enqueue(name).id for name in ("ask", "release")]
 
-        wait_until(lambda: all("its assignee 'rosa'" in client.tasks.why(one) for one in ids))
+        wait_until(lambda: all("the agent 'rosa'" in client.tasks.why(one) for one in ids))
 
 
 def test_records_name_the_agent_that_ran_a_task(client: Client) -> None:

@@ -7,9 +7,12 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 
 from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
@@ -70,3 +73,12 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
             for page in chunks(entries):
                 total += await self._engine.run(make_call(shard, page))
         return total
+
+
+async def find_dead_letter_of_job(engine: AsyncEngine, job_id: str) -> DeadMessage | None:
+    """Looks for a message of a job among the newest dead letters."""
+    for letter in await AsyncBusDeadLettersAPI(engine).list(limit=calls.PAGE_MAX):
+        with suppress(*READ_ERRORS):
+            if job_id.encode() in letter.header and letter.message().job_id == job_id:
+                return letter
+    return None

@@ -112,6 +112,8 @@ class MessageClaim:
     """The shards to which this run has published messages."""
     answered: bool = False
     """Whether the final reply has been sent."""
+    is_job_cancelled: bool = False
+    """Whether the consumer has found that the message's job is cancelled."""
     _speaker: SessionSpeaker | None = None
     _reply_nonce: str = ""
     # The executor reads these fields from every claim. For a message, they keep their defaults.

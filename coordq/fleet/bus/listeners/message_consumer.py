@@ -24,11 +24,13 @@ import logging
 import random
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.handler_state import current_claims, memory_wait_observer
+from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.terminal import printable
 from coordq.base.untrusted_data import READ_ERRORS
@@ -57,6 +59,7 @@ from coordq.fleet.bus.stand_ins import CHECK_S, StandInTracker
 from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
+from coordq.work.jobs.cancellations import FRESH_S, JobCancellations
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.child.running.suspects import Suspects
 from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
@@ -70,6 +73,7 @@ REASON_MAX: Final = 200
 TASK_EVENTS: Final = f"{EVENTS}task."
 FLOW_EVENTS: Final = f"{EVENTS}flow."
 RETRY_MS: Final = 1000
+JOB_CANCELLED: Final = "cancelled: its job was cancelled"
 
 _log = logging.getLogger("coordq.worker")
 
@@ -86,7 +90,7 @@ class MessageExecutorProtocol(Protocol):
     def cancel(self, key: str, reason: Any, /) -> Any:
         """Asks a running listener to stop.
 
-        `reason` is "shutdown", or "lost" if the message has gone to another consumer.
+        `reason` is "shutdown", "cancelled", or "lost" if the message has gone to another consumer.
         """
 
 
@@ -129,6 +133,8 @@ class MessageConsumer:
         """The asyncio tasks that reroute or dead-letter messages that no local listener handles."""
         self._nonces = NonceExpiry(engine)
         self._loops = BackgroundTasks()
+        self._jobs = JobCancellations(engine)
+        self._job_watch: asyncio.Task[None] | None = None
         self._consumers = [
             ShardConsumer(
                 shard,
@@ -505,11 +511,15 @@ class MessageConsumer:
             if needs_tenant and not await self._add_tenant(claim):
                 consumer.end_message(claim.entry, SETTLEMENT.RETURN, delay_ms=RETRY_MS)
                 return False
+            if claim.message.job_id and await self._is_of_cancelled_job(claim):
+                return await self._drop(consumer, claim)
             run = self._run_with_deadline if claim.listener.timeout_ms else self._executor.run
             running = run(claim)
             if metrics.records_runs:
                 running = _timed(claim, running)
             outcome = await running
+            if claim.is_job_cancelled and outcome and outcome.kind != "succeeded":
+                return await self._drop(consumer, claim)
             if outcome and claim.needs_reply:
                 problem = await self._answer(claim, outcome)
                 if problem:
@@ -527,6 +537,41 @@ class MessageConsumer:
             _log.exception("message %s (%s) could not be handled", claim.id, claim.name)
             self._retry(consumer, claim.entry, f"internal: {error}")
             return False
+
+    async def _is_of_cancelled_job(self, claim: MessageClaim) -> bool:
+        """Returns whether a message's job is cancelled. If not, the job is watched from now on."""
+        spec = claim.spec
+        if not spec.job or spec.is_clean_up:
+            return False
+        if self._job_watch is None or self._job_watch.done():
+            self._job_watch = Context().run(self._loops.keep_running, self._stop_cancelled_jobs)
+        # While Redis is silent, the listener runs like any other whose message has arrived.
+        with suppress(RedisUnreachable):
+            shard = shard_of(spec.job) % self._engine.shards
+            claim.is_job_cancelled = await self._jobs.is_cancelled(spec.job, shard)
+        return claim.is_job_cancelled
+
+    async def _stop_cancelled_jobs(self) -> None:
+        """Stops the running listeners of cancelled jobs. Ends when no listener of a job runs."""
+        while True:
+            await asyncio.sleep(FRESH_S)
+            claims = [one for one in self._dispatcher.running.values() if one.message.job_id]
+            if not claims:
+                return
+            await asyncio.gather(*map(self._is_of_cancelled_job, claims))
+            for claim in claims:
+                if claim.is_job_cancelled:
+                    self._executor.cancel(claim.key, "cancelled")
+
+    async def _drop(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
+        """Discards a message of a cancelled job. It has not failed, so it is no dead letter."""
+        if claim.needs_reply:
+            with suppress(CoordqError):  # The asker is usually being cancelled too.
+                await self._engine.run(reject_question(claim.message, claim.group, JOB_CANCELLED))
+        self._messages_ended += 1
+        self._nonces.add(claim)
+        consumer.end_message(claim.entry, SETTLEMENT.DROP, reason=JOB_CANCELLED)
+        return False
 
     async def _add_tenant(self, claim: MessageClaim) -> bool:
         """Sets an event's tenant to that of the task or flow which the event is about.

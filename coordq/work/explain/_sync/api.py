@@ -11,18 +11,22 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from coordq.base import clock
+from coordq.base import clock, features
 from coordq.base.ids import is_id, shard_of
+from coordq.base.wording import one_line, pluralize
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.claims.calls import Claimant
-from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_held_tasks
+from coordq.work.explain._sync.wait_graph import (
+    explain_deadlock,
+    find_awaited_held_tasks,
+    find_awaited_ids,
+)
 from coordq.work.explain.sentences import (
     SHOWN_MAX,
     Obstacle,
-    can_claim,
     explain_awaited_held_task,
     explain_expired,
     explain_handed_over,
@@ -34,9 +38,11 @@ from coordq.work.explain.sentences import (
     explain_waiting,
     explain_waiting_steps,
     obstacle_of,
+    read_wait,
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
+from coordq.work.jobs._sync.members import read_status
 from coordq.work.journal._sync.api import get_children, get_steps
 from coordq.work.journal.rewind._sync.api import read_advice
 from coordq.work.limits._sync.api import list_limits
@@ -48,14 +54,18 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history._sync.api import find_summary
+from coordq.work.tasks.history.model import summary_as_task
 from coordq.work.tasks.listing._sync.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues._sync.stats import read_workers
 
-CHILDREN_MAX: Final = 200
-"""The maximum number of a task's children that an explanation reads."""
+MEMBERS_MAX: Final = 200
+"""The maximum number of a job's tasks, and of awaited tasks, that an explanation reads."""
+MEMBERS_SHOWN: Final = 3
+_CAUSES: Final = (TaskState.SUSPENDED, TaskState.READY, TaskState.SCHEDULED, TaskState.RUNNING)
+"""The states of the tasks that can hold up others. Those that may need a person come first."""
 
 
 def explain_task(engine: Engine, task_id: str) -> str:
@@ -66,15 +76,19 @@ def explain_task(engine: Engine, task_id: str) -> str:
         with suppress(FlowNotFound):
             return _explain_flow(engine, task_id)
         if summary := find_summary(engine, task_id):
-            return explain_expired(summary)
+            members = _explain_members(engine, summary_as_task(summary))
+            return explain_expired(summary) + members
         raise
     deadlock = "" if details.task.state.ended else explain_deadlock(engine, details.task.id)
     if deadlock:
         return deadlock
     sentence = _explain_state_and_place(engine, details)
     sentence += explain_unread_signals(details.task)
-    sentence += _explain_stalled_children(engine, details.task)
-    return sentence + _explain_awaited_held_tasks(engine, details.task)
+    task = details.task
+    sentence += _explain_members(engine, task)
+    if task.state is TaskState.SUSPENDED:
+        sentence += _explain_dead_messages(engine, task.job_id)
+    return sentence + _explain_awaited_held_tasks(engine, task)
 
 
 def find_obstacle(engine: Engine, task_id: str) -> Obstacle | None:
@@ -105,26 +119,45 @@ def _read_read_only(engine: Engine, shard: int) -> ReadOnlyMode | None:
     return parse_read_only(engine.execute_text(shard, "GET", key))
 
 
-def _explain_stalled_children(engine: Engine, task: Task) -> str:
-    """Returns extra sentences about child tasks and plan items that may need manual action."""
-    runs_plan = task.name == PLAN and not task.state.ended
-    if task.state is not TaskState.SUSPENDED and not runs_plan:
-        return ""
-    children = _read_queued_children(engine, task.id)
-    items = _read_awaited_items(engine, task.id) if runs_plan else []
-    for driver in [child for child in children if child.name == PLAN]:
-        children += _read_queued_children(engine, driver.id)
-        items += _read_awaited_items(engine, driver.id)
-    text = _explain_absent_assignees(engine, children + items)
-    for item in items:
-        if item.state is TaskState.SUSPENDED:
-            with suppress(TaskNotFound, UnrecognizedData):
-                details = engine.run(queries.get_task(item.id))
-                text += f" Task {item.id}: {_explain_state(engine, details)}"
+def _explain_members(engine: Engine, subject: Task) -> str:
+    """Returns extra sentences about the tasks that hold up a task, or the job that it has begun.
+
+    Tasks that only wait for other tasks are left out, since those others are the cause.
+    """
+    job = read_status(engine, subject.id, MEMBERS_MAX)
+    is_waiting = subject.state is TaskState.SUSPENDED
+    awaited = sorted(find_awaited_ids(engine, subject.id))[:MEMBERS_MAX] if is_waiting else []
+    tasks = read_specs(engine, awaited) | {task.id: task for task in job.tasks}
+    for driver in [task for task in (subject, *tasks.values()) if task.name == PLAN]:
+        tasks |= _read_awaited_items(engine, driver.id)
+    text = f" Its job was cancelled: {job.cancel_reason}." if job.cancel_reason else ""
+    if job.unfinished and subject.state.ended:
+        text += f" Its job has {pluralize(job.unfinished, 'other unfinished task')}."
+    candidates = [one for one in tasks.values() if one.state in _CAUSES and one.id != subject.id]
+    explained = 0
+    for task in sorted(candidates, key=lambda one: (_CAUSES.index(one.state), one.since_ms)):
+        if explained == MEMBERS_SHOWN:
+            break
+        if sentence := _explain_if_cause(engine, task, is_awaited=task.id in awaited):
+            text += f" Task {task.id} ({task.name}): {sentence}"
+            explained += 1
     return text
 
 
-def _read_awaited_items(engine: Engine, driver_id: str) -> list[Task]:
+def _explain_if_cause(engine: Engine, task: Task, *, is_awaited: bool) -> str:
+    """Explains a task's state, or returns "" if other sentences say what it waits for."""
+    if task.name == PLAN or (task.held and is_awaited):
+        return ""
+    with suppress(TaskNotFound, UnrecognizedData):
+        if task.state is TaskState.SUSPENDED:
+            (fields,) = engine.run(get_checkpoints(shard_of(task.id), [task.id]))
+            if read_wait(task, fields).get("kind") == "tasks":
+                return ""
+        return _explain_state_and_place(engine, engine.run(queries.get_task(task.id)))
+    return ""
+
+
+def _read_awaited_items(engine: Engine, driver_id: str) -> dict[str, Task]:
     """Reads the tasks of the plan items that a running plan is waiting for.
 
     `driver_id` is the task that runs the plan. It lists those tasks in its progress report.
@@ -132,30 +165,21 @@ def _read_awaited_items(engine: Engine, driver_id: str) -> list[Task]:
     with suppress(TaskNotFound, UnrecognizedData):
         progress = read_progress((engine.run(queries.get_task(driver_id))).task.progress)
         ids = list(filter(is_id, progress.awaited_tasks)) if progress else []
-        return list((read_specs(engine, ids)).values())
-    return []
+        return read_specs(engine, ids)
+    return {}
 
 
-def _explain_absent_assignees(engine: Engine, children: list[Task]) -> str:
-    """Returns an extra sentence if a child task is assigned to an agent that no worker hosts."""
-    assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
-    workers = read_workers(engine) if assigned else []
-    for child in assigned:
-        if not any(can_claim(worker.typed_info, child) for worker in workers):
-            return (
-                f" Task {child.id} waits for its assignee {child.spec.assignee!r}, and no live "
-                f"worker can run it: see `coordq why {child.id}`."
-            )
-    return ""
-
-
-def _read_queued_children(engine: Engine, task_id: str) -> list[Task]:
-    """Reads a task's most recent children, and returns the ready and scheduled ones."""
-    with suppress(TaskNotFound, UnrecognizedData):
-        latest = sorted((get_children(engine, task_id)).values())[-CHILDREN_MAX:]
-        children = (read_specs(engine, latest)).values()
-        return [one for one in children if one.state in {TaskState.READY, TaskState.SCHEDULED}]
-    return []
+def _explain_dead_messages(engine: Engine, job_id: str) -> str:
+    """Returns an extra sentence if one of a job's messages has become a dead letter."""
+    with features.loading:
+        from coordq.fleet.bus.dead_letters._sync.api import find_dead_letter_of_job
+    letter = find_dead_letter_of_job(engine, job_id)
+    if letter is None:
+        return ""
+    return (
+        f" A message of its job to {letter.group or letter.channel} is a dead letter "
+        f"({one_line(letter.reason)}): `coordq bus dead-letter requeue {letter.id}`."
+    )
 
 
 def _explain_awaited_held_tasks(engine: Engine, task: Task) -> str:

@@ -62,17 +62,21 @@ def find_deadlocks(engine: Engine) -> list[Deadlock]:
     return (_search(engine, first_ids)).find_all()
 
 
+def find_awaited_ids(engine: Engine, subject: str) -> list[str]:
+    """Returns the IDs of all that a task or flow waits for, even indirectly."""
+    now_ms = engine.now_ms()
+    graph = WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
+    return [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
+
+
 def find_awaited_held_tasks(engine: Engine, subject: str) -> list[str]:
     """Returns the held tasks that a task or flow waits for, even indirectly, oldest first."""
     indexes = [keys.held(keys.root(engine.namespace, shard)) for shard in range(engine.shards)]
     sizes = [engine.execute(shard, "ZCARD", key) for shard, key in enumerate(indexes)]
     if not any(sizes):
         return []
-    now_ms = engine.now_ms()
-    graph = WaitGraphReader(engine, now_ms - TASKS.FRESH_WAIT_MS).read([subject])
-    awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
     held: list[str] = []
-    for ids in by_shard(awaited):
+    for ids in by_shard(find_awaited_ids(engine, subject)):
         shard = shard_of(ids[0])
         scores = engine.execute(shard, "ZMSCORE", indexes[shard], *ids)
         held += (one for one, score in zip(ids, scores, strict=True) if score)

@@ -7,13 +7,17 @@ from typing import TYPE_CHECKING, Self
 
 from coordq.base.ids import Id, shard_of
 from coordq.base.names import check_is_text
+from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.jobs import calls
 from coordq.work.jobs import keys as job_keys
+from coordq.work.jobs._sync.members import read_status
+from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
+from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.model import read_task
@@ -31,6 +35,18 @@ class Job:
         self._engine = client.engine
         self.id = job_id
         """The ID of the job's first task, or of its flow if it began with one."""
+
+    def status(self, *, limit: int = 100) -> JobStatus:
+        """Returns whether the job is cancelled, and up to `limit` of its unfinished tasks."""
+        return read_status(self._engine, self.id, whole("limit", limit, least=1))
+
+    def why(self) -> str:
+        """Explains what the job waits for, like `client.tasks.why` of its first task."""
+        return self._client.tasks.why(self.id)
+
+    def approvals(self) -> list[ApprovalRequest]:
+        """Returns the approvals that the job's tasks wait for, oldest first."""
+        return self._client.tasks.approvals(self.id)
 
     def cancel(self, reason: str = "cancelled by request") -> None:
         """Stops all tasks and messages of the job, and any that it causes from now on.

@@ -6,10 +6,13 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
 from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import Call, chunks
+from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
@@ -67,3 +70,12 @@ class BusDeadLettersAPI(APIBase):
             for page in chunks(entries):
                 total += self._engine.run(make_call(shard, page))
         return total
+
+
+def find_dead_letter_of_job(engine: Engine, job_id: str) -> DeadMessage | None:
+    """Looks for a message of a job among the newest dead letters."""
+    for letter in BusDeadLettersAPI(engine).list(limit=calls.PAGE_MAX):
+        with suppress(*READ_ERRORS):
+            if job_id.encode() in letter.header and letter.message().job_id == job_id:
+                return letter
+    return None

@@ -43,7 +43,8 @@ def approvals_command(cli: GlobalOptions, *, task_id: str) -> None:
     """List the approvals that tasks wait for.
 
     Each is shown with its proposal, its deadline and the command that approves exactly this
-    request. With ID, only the approvals of that task or flow are listed.
+    request. With ID, only the approvals of that task or flow, and of the job that it has begun,
+    are listed.
     """
     requests = cli.client.tasks.approvals(task_id)
     if cli.json:

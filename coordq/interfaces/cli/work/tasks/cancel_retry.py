@@ -30,6 +30,7 @@ from coordq.interfaces.cli.work.tasks.list_show import filter_options, read_filt
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.jobs._sync.api import Job
     from coordq.work.journal.resume.model import ResumePreview
     from coordq.work.journal.rewind.model import RewindPreview
 
@@ -44,6 +45,7 @@ SKIPPED: Final = frozenset({NotFound.exit_code, Refused.exit_code})
 @state_option
 @filter_options
 @option("--reason TEXT", default="cancelled by request")
+@option("--job", "Cancel the whole job of each task: all tasks and messages.", is_flag=True)
 @option("--force", "Cancel immediately, skipping clean-up steps.", is_flag=True)
 @dry_run_option
 @yes_option
@@ -52,6 +54,7 @@ def cancel_command(
     *,
     ids: tuple[str, ...],
     reason: str,
+    job: bool,
     force: bool,
     yes: bool,
     dry_run: bool,
@@ -66,6 +69,14 @@ def cancel_command(
     filters = read_filters(cli, options)
     if bool(ids) == bool(filters):
         raise click.UsageError("Give either IDs, or filters such as --queue.")
+    if job:
+        if filters or force:
+            raise click.UsageError("--job takes IDs, and neither filters nor --force.")
+        jobs = {task_id: cli.client.jobs.get(task_id) for task_id in ids}
+        amount = len({one.id for one in jobs.values()})
+        confirm_count(cli, "Cancel", "job", amount, dry_run=dry_run, yes=yes or amount == 1)
+        _for_each(cli, ids, lambda task_id: _cancel_job(jobs[task_id], reason))
+        return
     if filters:
         tasks = cli.client.tasks
         selected = tasks.unfinished_ids(**filters)
@@ -84,11 +95,27 @@ def cancel_command(
             text = f"running, cancellation requested from worker {result.worker}"
         elif result.state == "cancelled":
             text = "cancelled"
+        elif result.state == "failed" and cli.client.tasks.children(task_id):
+            text = "already failed, its unfinished children are cancelled"
         else:
             text = f"already {result.state}, nothing was changed"
+        if not result.requested and result.state != "cancelled":
+            text += _hint_at_job(cli.client, task_id)
         return text, {"state": result.state.value, "worker": result.worker}
 
     _for_each(cli, ids, cancel)
+
+
+def _cancel_job(job: Job, reason: str) -> Outcome:
+    job.cancel(reason)
+    return f"cancelled its job {job.id}", {"job_id": job.id}
+
+
+def _hint_at_job(client: Client, task_id: str) -> str:
+    status = client.jobs.get(task_id).status(limit=1)
+    if status.cancel_reason or not status.unfinished:
+        return ""
+    return f". Its job continues: stop that with `coordq cancel --job {status.id}`"
 
 
 _RETRY_MANY = "To retry many failed tasks, use `coordq dead-letter requeue`."

@@ -1,0 +1,48 @@
+# Generated from ../members.py by scripts/generate: do not edit.
+"""Reads the unfinished tasks of a job, and the approvals that they wait for."""
+
+from __future__ import annotations
+
+from coordq.base.ids import is_id
+from coordq.engine import keys
+from coordq.engine._sync.scan import scan_pairs
+from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
+from coordq.work.jobs import keys as job_keys
+from coordq.work.jobs.model import JobStatus
+from coordq.work.tasks._sync.operations import list_approvals
+from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+from coordq.work.tasks.listing._sync.search import read_specs
+
+
+def read_status(engine: Engine, job_id: str, limit: int) -> JobStatus:
+    """Reads a job's status, with up to `limit` of its unfinished tasks."""
+    ids: list[str] = []
+    unfinished = 0
+    for shard in range(engine.shards):
+        key = job_keys.job_members(keys.root(engine.namespace, shard), job_id)
+        if amount := engine.execute(shard, "ZCARD", key):
+            unfinished += amount
+            ids += engine.execute_text(shard, "ZRANGE", key, 0, limit - 1)
+    ids = sorted(filter(is_id, ids))[:limit]
+    tasks = [task for task in (read_specs(engine, ids)).values() if not task.state.ended]
+    # A task that has just ended, or that a worker of 0.5.0 has ended, may still be listed.
+    unfinished -= len(ids) - len(tasks)
+    reason = engine.execute_text(
+        0, "GET", job_keys.job_cancelled(keys.root(engine.namespace, 0), job_id)
+    )
+    return JobStatus(job_id, reason, unfinished, tuple(tasks))
+
+
+def list_member_approvals(engine: Engine, job_id: str) -> list[ApprovalRequest]:
+    """Returns the pending approvals of the tasks that a job has caused."""
+    requests: list[ApprovalRequest] = []
+    for shard in range(engine.shards):
+        root = keys.root(engine.namespace, shard)
+        members = scan_pairs(engine, shard, "ZSCAN", job_keys.job_members(root, job_id))
+        for ids in chunks(list(members)):
+            scores = engine.execute(shard, "ZMSCORE", keys.approvals(root), *ids)
+            for task_id, score in zip(ids, scores, strict=True):
+                if score is not None:
+                    requests += list_approvals(engine, task_id)
+    return requests
