@@ -123,11 +123,15 @@ def child_id(parent: str, key: str, shard: int | None = None) -> str:
         parent: Usually an id. Any other string gives the time 0, and needs `shard`.
         shard: Defaults to the parent's shard.
     """
-    seed = hashlib.blake2b(f"{parent}\0{key}".encode(), digest_size=8).digest()
-    time = parent[_TIME_PART] if is_id(parent) else "0" * 9
-    shard_part = parent[_SHARD_PART] if shard is None else _PAIRS[shard]
+    time_ms = created_ms(parent) if is_id(parent) else 0
+    return derived_id(time_ms, shard_of(parent) if shard is None else shard, f"{parent}\0{key}")
+
+
+def derived_id(time_ms: int, shard: int, key: str) -> str:
+    """Returns an id with this time and shard, whose random part is a hash of `key`."""
+    seed = hashlib.blake2b(key.encode(), digest_size=8).digest()
     derived_bits = int.from_bytes(seed, "big") >> 9  # 55 bits fill 11 characters
-    return time + shard_part + _encode(derived_bits, 11)
+    return _encode(time_ms, 9) + _PAIRS[shard] + _encode(derived_bits, 11)
 
 
 def is_id(text: str) -> bool:

@@ -464,6 +464,12 @@ class OPTION:
     """The ID of the task's job. Without it, the job is the task's flow, or starts with the task."""
     IS_CLEAN_UP: Final = "z"
     """Marks a task that a clean-up step has caused, which runs even if its job is cancelled."""
+    DELIVERY: Final = "Y"
+    """The message that the task of a durable listener handles, and where that message waits.
+
+    The format is `<shard>,<group>,<stream>,<entry ID>,<envelope>`, with the envelope as
+    percent-encoded JSON.
+    """
     FLOW: Final = "f"
     """The ID of the task's flow."""
     EDGES: Final = "e"
@@ -995,6 +1001,8 @@ class CONSUMER:
 
     NOBODY: Final = "-"
     """The name of a dummy consumer. It owns returned messages until they are redelivered."""
+    ASIDE: Final = "--"
+    """Like NOBODY, but its messages do not hold up the later messages of an ordered group."""
 
 
 class ENTRY_FIELD:
@@ -1102,6 +1110,12 @@ class SETTLEMENT:
     """The message becomes a dead letter."""
     DROP: Final = "x"
     """The message is discarded, and does not become a dead letter."""
+    AWAIT_TASK: Final = "t"
+    """The consumer returns the message, which is redelivered when its task has ended."""
+    AWAIT_TASK_ASIDE: Final = "u"
+    """Like AWAIT_TASK, but an ordered group continues with its next message."""
+    TASK_FAILED: Final = "f"
+    """Like DROP, but the message's session is told, as it is of a dead letter."""
     RUN_ALONE: Final = "s"
     """The consumer starts to handle a message in isolation.
 

@@ -3,7 +3,8 @@ bus/reply: sends a reply, or a part of one, to the client that made a request.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  nonce     a unique ID for this answer, shared by all of its parts
+ARGV[1]  nonce     a unique ID for this answer, shared by all of its parts. A task appends
+                   "/<part>", because its replays cannot count the parts
 ARGV[2]  asker     the requester, which reads STREAM bus:replies:<asker>
 ARGV[3]  request   the ID of the message that is being answered
 ARGV[4]  number    the position of this part within the answer, starting at 1
@@ -36,7 +37,7 @@ redis.call(
   REPLY_FIELD.SENDER, ARG.sender,
   REPLY_FIELD.BODY, ARG.body,
   REPLY_FIELD.GROUP, ARG.group,
-  REPLY_FIELD.DELIVERY, ARG.nonce,
+  REPLY_FIELD.DELIVERY, string.match(ARG.nonce, '^[^/]*'),
   REPLY_FIELD.QUESTION, ARG.question
 )
 redis.call('PEXPIRE', key, REPLIES_KEPT_MS)

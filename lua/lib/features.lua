@@ -13,7 +13,10 @@ coordq/base/features.py. So far, plans are the only owner. An owner has these ho
   on_end(task, state)                the task is about to get its final state
 
 on_put_back and on_end may change `task`, whose record is written afterwards.
+
+The bus hears of the end of a durable listener's task.
 ]]
+--- @import end_delivery from bus/lib/await_task
 --- @import add_item_cost from plan_tasks/lib/item_cost
 --- @import plan_tasks/lib/plan_hooks as plan_hooks
 
@@ -30,13 +33,19 @@ local function notify_owner(hook, task, ...)
   if is_of_plan then plan_hooks[hook](task, ...) end
 end
 
+local function notify_bus_of_end(task_id, delivery)
+  end_delivery(task_id, delivery)
+end
+
 -- Returns the function that applies an owner's kind of entry in shards/lib/outbox.
 local function outbox_handler(kind)
+  if kind == 'end-delivery' then return end_delivery end
   return kind == 'item-cost' and add_item_cost
 end
 
 return {
   is_started_by_owner = is_started_by_owner,
   notify_owner = notify_owner,
+  notify_bus_of_end = notify_bus_of_end,
   outbox_handler = outbox_handler,
 }

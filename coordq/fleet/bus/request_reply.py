@@ -122,7 +122,7 @@ class ReplyCollector:
         is_streamed = self._parts and reply.delivery
         is_for_caller = self._continues(reply) if is_streamed else self.ended
         if is_for_caller:
-            yield reply
+            yield reply._replace(number=len(self._yielded)) if is_streamed else reply
         elif self.ended:
             text = (
                 f"{reply.sender} was interrupted, and then gave another answer to "

@@ -30,7 +30,13 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.decorated import is_anonymous_wrapper, named_layer, original_of
 from coordq.work.handlers.handler import BatchDecorator, Handler, Isolation, TaskDecorator
 from coordq.work.handlers.injection import Dependency
-from coordq.work.handlers.listener import Listener, make_listener
+from coordq.work.handlers.listener import (
+    Listener,
+    ListenerTask,
+    ListenerTaskOptions,
+    check_durable_options,
+    make_listener,
+)
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.options.backoff import Backoff
@@ -40,7 +46,10 @@ from coordq.work.tasks.options.table import OPTIONS
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import DeclaredTask
     from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
-    from coordq.work.tasks.options.typed import DeclaredOptionsDict, TaskDefaultsDict
+    from coordq.work.tasks.options.typed import (
+        DeclaredOptionsDict,
+        TaskDefaultsDict,
+    )
 
 
 # These options apply to a single enqueue, so a decorator cannot declare them.
@@ -269,12 +278,12 @@ class Agent:
                 )
         return define(fn) if bare else define
 
-    def _check_options[R](self, task: str, make: Callable[[], R]) -> R:
+    def _check_options[R](self, task: str, make: Callable[[], R], *, kind: str = "task") -> R:
         try:
             return make()
         except InvalidInput as error:
             raise invalid_agent(
-                f"agent {self.name!r}, task {task!r}: {error}", task=task
+                f"agent {self.name!r}, {kind} {task!r}: {error}", task=task
             ) from error
 
     def judge[F: Callable[..., Any]](
@@ -329,7 +338,9 @@ class Agent:
         kind: str = "",
         group: str | None = None,
         fanout: bool = False,
-        ordered: bool = False,
+        ordered: bool | None = None,
+        durable: bool = False,
+        detached: bool = False,
         concurrency: int | None = None,
         visibility_timeout: Duration | None = None,
         max_deliveries: int | None = None,
@@ -337,6 +348,7 @@ class Agent:
         backoff: Backoff | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
+        **task_options: Unpack[ListenerTaskOptions],
     ) -> Callable[[F], F]:
         """Registers a listener: `@agent.on("orders.*")`, or `@agent.on()` for the mailbox.
 
@@ -351,7 +363,13 @@ class Agent:
             group: The consumer group. Each message goes to one of its workers, and there to the
                 first listener whose pattern matches. By default each function has its own group.
             fanout: Whether each worker process gets all messages.
-            ordered: Handle one message of each topic at a time, in order, across all workers.
+            ordered: Handle one message of each topic, or of the mailbox, at a time, in order,
+                across all workers. By default only a mailbox with a durable listener does so, and
+                does not wait for the answers to questions.
+            durable: Run each message as a task named `<agent>.<function>`, which has steps, waits
+                and output. Its result is the reply. The agent's `task_defaults` apply to it.
+            detached: Stay out of the sender's job, as an audit would. The listener keeps the
+                tenant, but neither the cancel, the bill nor the budgets of that job apply to it.
             concurrency: The maximum number of messages handled at once in one worker process. With
                 None, only the free slots limit it.
             visibility_timeout: Seconds after which another worker gets the message if the first one
@@ -362,6 +380,9 @@ class Agent:
             backoff: As for a task.
             retry_on: As for a task.
             no_retry_on: As for a task.
+            **task_options: With `durable`: queue, priority, limits, cost, budget, max_attempts,
+                total_timeout and result_ttl, as for a task. They replace `max_deliveries`,
+                `concurrency` and `fanout`.
 
         Raises:
             InvalidInput: The definition is not valid (`invalid-agent`).
@@ -370,6 +391,8 @@ class Agent:
         source = {"patterns": pattern, "kind": kind, "group": group, "fanout": fanout}
         delivery = {
             "ordered": ordered,
+            "durable": durable,
+            "detached": detached,
             "concurrency": concurrency,
             "visibility": visibility_timeout,
         }
@@ -384,12 +407,50 @@ class Agent:
             }
             names = _local_names(fn, frame, bare=False)
             new = make_listener(self, fn, {**source, **delivery, **tries, **errors, "names": names})
+            plain = {"max_deliveries": max_deliveries, "concurrency": concurrency, "fanout": fanout}
+            check = partial(check_durable_options, durable, {**plain, **task_options})
+            self._check_options(new.function_name, check, kind="listener")
             self._add_listener(new)
+            if durable:
+                options = {"timeout": timeout or None, "backoff": backoff, **task_options}
+                settings = {"retry_on": retry_on, "no_retry_on": no_retry_on or None}
+                self._add_task_of(new, options, settings, names)
             return fn
 
         if callable(pattern):
             raise invalid_agent(f"agent {self.name!r}: write @agent.on() with parentheses.")
         return define
+
+    def _add_task_of(
+        self,
+        listener: Listener,
+        options: Mapping[str, Any],
+        settings: Mapping[str, Any],
+        names: Mapping[str, Any] | None,
+    ) -> None:
+        """Defines the task that runs a durable listener. None stands for the agent's default."""
+        name = _check_task(self, listener.fn, listener.task_name)
+        # The task is identified by its message, so a unique key of the agent must not merge two.
+        defaults = {
+            option: value
+            for option, value in self._default_options.items()
+            if option not in {"unique", "unique_for", "on_duplicate"}
+        }
+        given = {option: value for option, value in options.items() if value is not None}
+        declared = merge_options({"max_attempts": listener.max_deliveries, **defaults}, given)
+        chosen = {setting: value for setting, value in settings.items() if value is not None}
+        checked = _check_settings(f"task {name!r}", self._handler_defaults | chosen, task=name)
+        _check_importable(name, checked["isolation"], listener.fn)
+        task = listener.task = self.handlers[name] = ListenerTask(
+            self,
+            listener.fn,
+            name=name,
+            options=self._check_options(name, lambda: DEFAULTS.merge(**declared)),
+            declared_options=declared,
+            names=names,
+            **checked,
+        )
+        task.signature.ignores_extra = True
 
     def _add_listener(self, new: Listener) -> None:
         if new.name in self.listeners:

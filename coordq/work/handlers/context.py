@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack, overload
 from uuid import UUID
 from weakref import WeakSet
 
-from coordq.base import clock, inline
+from coordq.base import clock, features, inline
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, id_to_uuid
@@ -133,6 +133,7 @@ class Context[ClientT = AsyncClient]:
         "_cancelled",
         "_claim",
         "_client",
+        "_delivery",
         "_draining",
         "_handler",
         "_main_task",
@@ -193,6 +194,7 @@ class Context[ClientT = AsyncClient]:
         self._main_task: object = main_task or running_task()
         self._branches: WeakSet[asyncio.Task[Any]]
         self._client: Any = None
+        self._delivery: Any = None
         self._progress = _NO_PROGRESS
         self._tasks: tuple[Context[ClientT], ...] = ()
         self._cancelled = False
@@ -1061,8 +1063,20 @@ class Context[ClientT = AsyncClient]:
 
     @property
     def message(self) -> Any:
-        """The `coordq.fleet.bus.model.Message` being handled, or None in a task."""
-        return self._claim.message
+        """The `coordq.fleet.bus.model.Message` being handled, or None outside listeners."""
+        delivery = self._message_source()
+        return delivery.message if delivery else None
+
+    def _message_source(self) -> Any:
+        """Returns the claim of a plain listener, the `TaskDelivery` of a durable one, or None."""
+        claim = self._claim
+        if not isinstance(claim, Claim):
+            return claim
+        if claim.spec.delivery and self._delivery is None:
+            with features.loading:
+                from coordq.fleet.bus.listeners.delivery_task import TaskDelivery
+            self._delivery = TaskDelivery(claim, self.agent)
+        return self._delivery
 
     @property
     def session(self) -> Any:
@@ -1071,7 +1085,8 @@ class Context[ClientT = AsyncClient]:
         If the listener runs again, its turns are deduplicated as in `publish`. Raises
         CoordqError outside a session.
         """
-        speaker = None if isinstance(self._claim, Claim) else self._claim.session_speaker
+        delivery = self._message_source()
+        speaker = delivery.session_speaker if delivery else None
         if speaker is None:
             raise CoordqError(
                 "The message belongs to no session; use client.sessions.get(id, agent=...)."
@@ -1096,17 +1111,19 @@ class Context[ClientT = AsyncClient]:
             InvalidInput: The message does not expect a reply (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
-        claim = self._claim
-        if isinstance(claim, Claim):
+        delivery = self._message_source()
+        if delivery is None:
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
         how = "last" if last else "part"
         if not self._asynchronous and not self._is_around_sync_handler():
-            return self._any_client.engine.run(claim.reply(body, how))
+            call = delivery.reply(body, how)
+            return call and self._any_client.engine.run(call)
 
         async def send_reply() -> Any:
-            # `claim.reply` marks the message as answered, so call it only once this coroutine runs.
+            # Building the call marks the message as answered, so do it once this coroutine runs.
             # If the handler forgets the `await`, the message must not count as answered.
-            return await self._any_client.engine.run(claim.reply(body, how))
+            call = delivery.reply(body, how)
+            return call and await self._any_client.engine.run(call)
 
         return self._must_be_awaited("reply", send_reply())
 
@@ -1213,7 +1230,7 @@ class Context[ClientT = AsyncClient]:
             # A message sent by a batch restarts the hop count, even if the batch has only one task.
             options["hops"] = 0
         else:
-            envelope |= origin_of(self._claim)
+            envelope |= origin_of(self._claim, self.message)
             if chain := MessageChain.of([self._claim]):
                 envelope |= next_hop(chain, to, max_hops)
         return {option: value for option, value in envelope.items() if value} | options

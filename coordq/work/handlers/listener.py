@@ -17,10 +17,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict
 
 from pydantic_core import from_json
 
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_error
@@ -46,6 +47,24 @@ It is lower than a task's default number of attempts, because the sender may be 
 """
 CONCURRENCY_MAX: Final = 1000
 DELIVERIES_MAX: Final = 1000
+_PLAIN_ONLY: Final = {
+    "max_deliveries": "its task is retried instead, so use max_attempts=",
+    "concurrency": "use limits=, or ordered=True for one message at a time",
+    "fanout": "any worker may run its task",
+}
+
+
+class ListenerTaskOptions(TypedDict, total=False):
+    """The options of tasks that `@agent.on(durable=True)` takes."""
+
+    queue: str
+    priority: str
+    limits: Sequence[str]
+    cost: float
+    budget: float
+    max_attempts: int
+    total_timeout: Duration
+    result_ttl: Duration
 
 
 class Listener(Handler):
@@ -62,7 +81,9 @@ class Listener(Handler):
         kind: Any = "",
         group: Any = None,
         fanout: Any = False,
-        ordered: Any = False,
+        ordered: Any = None,
+        durable: Any = False,
+        detached: Any = False,
         concurrency: Any = None,
         visibility: Any = None,
         max_deliveries: Any = None,
@@ -102,7 +123,14 @@ class Listener(Handler):
         """
         self.fanout = _check_flag("fanout", fanout)
         """Whether every worker process gets each message, instead of only one."""
-        self.ordered = _check_flag("ordered", ordered)
+        self.durable = _check_flag("durable", durable)
+        self.detached = _check_flag("detached", detached)
+        """Whether the listener stays out of the jobs and budgets of its senders."""
+        is_ordered_by_default = durable and self.reads_mailbox
+        self.ordered = _check_flag("ordered", is_ordered_by_default if ordered is None else ordered)
+        self.task_name = f"{agent.name}.{self.function_name}{suffix}"
+        self.task: Handler | None = None
+        """The handler of a durable listener's tasks. `Agent.on` sets it."""
         self.group = self._group(group)
         self.concurrency = (
             None if concurrency is None else whole("concurrency", concurrency, 1, CONCURRENCY_MAX)
@@ -129,9 +157,9 @@ class Listener(Handler):
     def _group(self, group: Any) -> str:
         """Returns the consumer group name. All mailbox listeners of an agent share one group."""
         if self.reads_mailbox:
-            if group is not None or self.fanout or self.ordered:
+            if group is not None or self.fanout:
                 raise InvalidInput(
-                    "group=, fanout= and ordered= need a pattern; a mailbox belongs to its agent"
+                    "group= and fanout= need a pattern; a mailbox belongs to its agent"
                 )
             return f"@{self.agent.name}"
         if self.kind:
@@ -160,6 +188,17 @@ class Listener(Handler):
                 f"{self.name} takes fields of a message, but its body is not a JSON object: a "
                 f"parameter named {BODY_PARAMETER!r} takes any body."
             ) from None
+
+    def task_arguments(self, body: bytes) -> tuple[dict[str, Any], str]:
+        """Returns the arguments of the task for a body, and the argument that has the whole body.
+
+        That name is "" if the arguments are the body's fields.
+        """
+        value = from_json(body)
+        name = self._parameter_for_whole(body)
+        if not name and not isinstance(value, dict):
+            name = BODY_PARAMETER
+        return ({name: value} if name else value), name
 
     def _parameter_for_whole(self, body: bytes) -> str:
         """Returns the name of the parameter that receives the whole message body.
@@ -214,6 +253,19 @@ class Listener(Handler):
         return f"<Listener {self.name} to {topics}>"
 
 
+class ListenerTask(Handler):
+    """The handler of a durable listener's tasks, whose arguments come from a message's body."""
+
+    def restore_details(self, arguments: dict[str, Any], args: bytes, header: str) -> None:
+        """Restores the details of a body. `header` begins with the argument that has all of it."""
+        name = header.partition("{")[0]
+        details = header.removeprefix(name)
+        if name in arguments:
+            arguments[name] = restore_one(WHOLE, arguments[name], details)
+        else:
+            super().restore_details(arguments, args, details)
+
+
 def _as_field(name: str, body: bytes) -> bytes:
     return b'{"%b":%b}' % (name.encode(), body)
 
@@ -227,6 +279,21 @@ def make_listener(agent: Agent, fn: Any, options: Mapping[str, Any]) -> Listener
             raise
         where = f"agent {agent.name!r}, listener {named_layer(fn).__name__!r}"
         raise invalid_agent(f"{where}: {error}") from error
+
+
+def check_durable_options(durable: object, given: Mapping[str, Any]) -> None:
+    """Raises InvalidInput for an option that does not apply to this kind of listener."""
+    for option, value in given.items():
+        if value is None or value is False:
+            continue
+        if durable and option in _PLAIN_ONLY:
+            raise InvalidInput(f"{option}= is not for a durable listener: {_PLAIN_ONLY[option]}")
+        if option in _PLAIN_ONLY:
+            continue
+        if option not in ListenerTaskOptions.__optional_keys__:
+            raise InvalidInput(f"a listener has no option {option!r}")
+        if not durable:
+            raise InvalidInput(f"{option}= is an option of tasks, so it needs durable=True")
 
 
 def _check_patterns(patterns: Any) -> tuple[str, ...]:

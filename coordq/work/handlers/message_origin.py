@@ -29,9 +29,9 @@ def reject_reserved(options: Mapping[str, Any]) -> None:
             )
 
 
-def origin_of(claim: ClaimLike) -> dict[str, Any]:
+def origin_of(claim: ClaimLike, message: Any = None) -> dict[str, Any]:
     """Returns the options that tie an outgoing message to the task or message that causes it."""
-    message = claim.message
+    message = message or claim.message
     correlation = job_of(claim) if message is None else message.correlation_id
     return {
         "causation_id": claim.id,

@@ -71,13 +71,35 @@ def may_be_in_task() -> bool:
 
 def outgoing[T](items: Sequence[T], describe: Describe[T]) -> Outgoing[T] | None:
     """Compares a call with those of earlier runs. Returns None if no task is calling."""
+    ctx = calling_task()
+    return Outgoing(ctx, items, describe) if ctx else None
+
+
+def calling_task() -> Context[Any] | None:
+    """Returns the context of the calling handler if that can have a journal."""
     if not may_be_in_task():
         return None
     with features.loading:
         from coordq.work.replay.current import find_context
     ctx = find_context()
-    has_journal = ctx is not None and ctx._backend is not None  # noqa: SLF001 - it is ours
-    return Outgoing(ctx, items, describe) if ctx and has_journal else None
+    return ctx if ctx is not None and ctx._backend is not None else None  # noqa: SLF001 - it is ours
+
+
+def position_in_task(subject: str, content: object) -> str:
+    """Returns "<position> <content>" for a call, which each run of the calling task gets again.
+
+    The position counts the calls for `subject` in the current step, or outside steps. The content
+    is a hash of what those calls have sent. Returns "" if no task is calling.
+    """
+    ctx = calling_task()
+    if ctx is None:
+        return ""
+    # ruff: disable[SLF001] - it is ours
+    checkpoints = ctx._checkpoints()
+    position = checkpoints.next_message(f"position {subject}", None, ctx._enclosing)
+    contents = checkpoints.next_message(f"content {subject}", content, ctx._enclosing)
+    return f"{ctx._in_this_round(ctx.task_id)}:{position} {contents}"
+    # ruff: enable[SLF001]
 
 
 def describe_task(request: TaskRequest) -> tuple[str, bytes] | None:

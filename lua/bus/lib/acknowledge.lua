@@ -12,7 +12,7 @@ coordq/fleet/bus/model.py.
 --- @import add_dead_letter from bus/lib/dead_letter_message
 --- @import log_deliveries from bus/lib/delivery_log
 --- @import get_group_settings, mark_unread from bus/lib/group
---- @import close_if_speaker_failed, load_session from sessions/lib/session
+--- @import load_session, record_failed_speaker from sessions/lib/session
 --- @import record_if_question_failed from sessions/lib/session
 
 local function stream_key(stream)
@@ -66,10 +66,11 @@ local function release_messages(group, stream, ids, sizes, total)
   if settings and settings.ordered then mark_unread(group, stream, 1) end
 end
 
--- Tells a session that a turn has become a dead letter for one of its participants.
-local function record_dead_turn(session_id, receiver, turn_id, turn_header)
+-- Tells a session that one of its participants has failed to handle a turn.
+local function record_dead_turn(group, stream, turn_id, turn_header, reason)
+  local session_id = string.sub(stream, 3)
   record_if_question_failed(session_id, turn_header)
-  close_if_speaker_failed(load_session(session_id), receiver, turn_id)
+  record_failed_speaker(load_session(session_id), string.sub(group, 2), turn_id, reason)
 end
 
 -- Dead-letters an entry that a group holds. If `fields` is nil, the entry is read from the stream.
@@ -83,9 +84,7 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
     local header = fields[2]
     add_dead_letter(group, channel, lane, reason, attempts, fields)
     log_deliveries('dead', stream, group, { id }, { header }, reason)
-    if is_session(stream) then
-      record_dead_turn(string.sub(channel, 2), string.sub(group, 2), id, header)
-    end
+    if is_session(stream) then record_dead_turn(group, stream, id, header, reason) end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
   spend_work(10)
@@ -96,5 +95,6 @@ return {
   stream_key = stream_key,
   is_addressed_to = is_addressed_to,
   release_messages = release_messages,
+  record_dead_turn = record_dead_turn,
   dead_letter_held = dead_letter_held,
 }

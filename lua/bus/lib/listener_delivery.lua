@@ -15,10 +15,14 @@ bus:delivery-notes:<group> maps "<stream> <entry>" to the note's space-separated
   route    the route that the message waits for, or ""
   tried    the comma-separated routes of the listeners that have tried and failed to parse the
            message
+  task     only for a durable listener: the task that handles the message. "!" follows if the task
+           has ended since a consumer last returned the message; see bus/lib/await_task
 
-bus/lib/redelivery writes both keys. They expire a week after their last change.
+Both keys expire a week after their last change.
 ]]
 --- @import add_markers from bus/lib/group
+
+local NOTES_MS = 7 * 86400 * 1000
 
 local function read_note(group, member)
   local text = redis.call('HGET', KEYS[1] .. 'bus:delivery-notes:' .. group, member) or ''
@@ -27,14 +31,25 @@ local function read_note(group, member)
     .. SUSPICION.RUNS_ALONE
     .. SUSPICION.RUNS_SHARED
     .. SUSPICION.CRASHED_ALONE
-  local crashes, state, route, tried =
-    string.match(text, '^(%d%d?%d?%d?) ([' .. STATES .. ']) (%w*) ([%w,]*)$')
+  local crashes, state, route, tried, task =
+    string.match(text, '^(%d%d?%d?%d?) ([' .. STATES .. ']) (%w*) ([%w,]*) ?([%w!]*)$')
   return {
     crashes = tonumber(crashes or 0),
     state = state or SUSPICION.NONE,
     route = route or '',
     tried = tried or '',
+    task = task or '',
   }
+end
+
+local function write_note(group, member, note)
+  local EMPTY = '0 ' .. SUSPICION.NONE .. '  '
+  local key = KEYS[1] .. 'bus:delivery-notes:' .. group
+  local text = string.format('%.0f %s %s %s', note.crashes, note.state, note.route, note.tried)
+  if note.task ~= '' then text = text .. ' ' .. note.task end
+  if text == EMPTY then return redis.call('HDEL', key, member) end
+  redis.call('HSET', key, member, text)
+  redis.call('PEXPIRE', key, NOTES_MS)
 end
 
 local function deferred_key(group, route)
@@ -56,7 +71,9 @@ local function extended_until(holder, settings)
 end
 
 return {
+  NOTES_MS = NOTES_MS,
   read_note = read_note,
+  write_note = write_note,
   deferred_key = deferred_key,
   add_expiring_marker = add_expiring_marker,
   extended_until = extended_until,

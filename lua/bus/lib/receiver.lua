@@ -57,6 +57,7 @@ local function add_batch(receiver, group, stream, attempt, entries, note)
   batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
   if note and receiver.is_worker then
     batches[at] = string.format('%s %s%s %d', batches[at], note.state, note.tried, note.crashes)
+    if note.task ~= '' then batches[at] = batches[at] .. ' ' .. note.task end
   end
   for i = 1, #entries do
     local id = entries[i][1]

@@ -8,26 +8,17 @@ reserved for. See bus/lib/listener_delivery.
 --- @import now, now_text from lib/clock
 --- @import detect_outage from lib/outage
 --- @import spend_work, work_left from lib/work
---- @import dead_letter_held, release_messages, stream_key from bus/lib/acknowledge
---- @import size_of from bus/lib/channel
+--- @import dead_letter_held, record_dead_turn, release_messages from bus/lib/acknowledge
+--- @import stream_key from bus/lib/acknowledge
+--- @import await_task from bus/lib/await_task
+--- @import is_session, size_of from bus/lib/channel
 --- @import log_deliveries from bus/lib/delivery_log
 --- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
 --- @import add_expiring_marker, deferred_key, extended_until from bus/lib/listener_delivery
---- @import read_note from bus/lib/listener_delivery
+--- @import NOTES_MS, read_note, write_note from bus/lib/listener_delivery
 --- @import find_holder from bus/lib/pending_entry
 --- @import add_batch, hold_entries, is_expired from bus/lib/receiver
 --- @import last_stall_ms from durability/lib/last_stall
-
-local NOTES_MS = 7 * 86400 * 1000
-
-local function write_note(group, member, note)
-  local EMPTY = '0 ' .. SUSPICION.NONE .. '  '
-  local key = KEYS[1] .. 'bus:delivery-notes:' .. group
-  local text = string.format('%.0f %s %s %s', note.crashes, note.state, note.route, note.tried)
-  if text == EMPTY then return redis.call('HDEL', key, member) end
-  redis.call('HSET', key, member, text)
-  redis.call('PEXPIRE', key, NOTES_MS)
-end
 
 -- Records in `note` that a consumer crashed while it held a message, and returns the message's new
 -- delivery count. The count is kept below `deliveries_max`, so that the message is not
@@ -122,7 +113,7 @@ local function redeliver(receiver, group, settings, member, route_limits)
     redis.call('XACK', key, group, id)
     return release_messages(group, stream, { id }, '0')
   end
-  if is_expired(fields) then
+  if note.task == '' and is_expired(fields) then
     return dead_letter_held(group, stream, id, deliveries, 'expired', fields)
   end
   hold_entries(receiver, group, settings, stream, { entry }, deliveries)
@@ -207,11 +198,12 @@ local function defer(group, member, target)
 end
 
 -- Ends the delivery of an entry without an acknowledgement and without a dead letter.
-local function drop_held(group, stream, id, reason)
+local function drop_held(group, stream, id, reason, has_failed)
   local entry = redis.call('XRANGE', stream_key(stream), id, id)[1]
   local fields = entry and entry[2] or {}
   local header = fields[2] or ''
   log_deliveries('dropped', stream, group, { id }, { header }, reason)
+  if has_failed and is_session(stream) then record_dead_turn(group, stream, id, header, reason) end
   redis.call('XACK', stream_key(stream), group, id)
   release_messages(group, stream, { id }, tostring(size_of(fields)))
 end
@@ -243,7 +235,12 @@ local function return_message(receiver, kind, group, stream, detail, id, attempt
     note.state = SUSPICION_AFTER[kind]
     return write_note(group, member, note)
   end
-  if kind == SETTLEMENT.DROP then return drop_held(group, stream, id, reason) end
+  if string.find(SETTLEMENT.DROP .. SETTLEMENT.TASK_FAILED, kind, 1, true) then
+    return drop_held(group, stream, id, reason, kind == SETTLEMENT.TASK_FAILED)
+  end
+  if string.find(SETTLEMENT.AWAIT_TASK .. SETTLEMENT.AWAIT_TASK_ASIDE, kind, 1, true) then
+    return await_task(group, stream, id, reason, due, kind == SETTLEMENT.AWAIT_TASK_ASIDE)
+  end
   if kind == SETTLEMENT.RETURN or kind == SETTLEMENT.DEFER then
     if delay_ms == '0' then due = due_in_order(id) end
     redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')

@@ -20,6 +20,7 @@ HASH bus:session:<id> has these fields:
           they joined, but may address individual participants at any time
   next    the next round-robin speaker
   turn_to_answer  the number of the turn that the next speaker must answer
+  failure  "<name> <reason>" for the first participant that has failed to handle a turn
   idle    the idle timeout
   ttl     how long the session is kept after it is closed
   until   the deadline, or 0 for none
@@ -217,11 +218,13 @@ local function record_if_question_failed(id, header)
   redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. id, '?' .. message_id, 'failed')
 end
 
--- Closes a round-robin session if its next speaker has failed, meaning that the turn to be answered
--- has become a dead letter. Nobody else may speak, so the session would otherwise be stuck until
--- its idle timeout.
-local function close_if_speaker_failed(session, name, entry_id)
+-- Records the first participant that has failed to handle a turn. A round-robin session is closed
+-- if that was the turn to be answered. Nobody else may speak, so the session would otherwise be
+-- stuck until its idle timeout.
+local function record_failed_speaker(session, name, entry_id, reason)
   if not session or session.state ~= 'open' then return end
+  local failure = name .. ' ' .. string.match(reason, '^[^\31]*')
+  redis.call('HSETNX', KEYS[1] .. 'bus:session:' .. session.id, 'failure', failure)
   if session.next == name and session.turn_to_answer .. '-0' == entry_id then
     close_session(session, 'speaker-failed')
   end
@@ -300,7 +303,7 @@ return {
   close_session = close_session,
   close_after_last_turn = close_after_last_turn,
   record_if_question_failed = record_if_question_failed,
-  close_if_speaker_failed = close_if_speaker_failed,
+  record_failed_speaker = record_failed_speaker,
   close_if_over = close_if_over,
   join_refusal = join_refusal,
   add_participant = add_participant,

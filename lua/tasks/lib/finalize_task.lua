@@ -13,7 +13,7 @@ tasks/lib/retention.
 ]]
 --- @import now from lib/clock
 --- @import add_event, write_events from lib/event
---- @import notify_owner from lib/features
+--- @import notify_bus_of_end, notify_owner from lib/features
 --- @import log_error from lib/script_log
 --- @import flows/lib/propagate_completion as flows
 --- @import history/lib/runs as task_runs
@@ -90,10 +90,12 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
--- Removes the unique key, timers and cancel request of an ended task, and updates its job and
--- schedule.
+-- Removes the unique key, timers and cancel request of an ended task, and updates its job, its
+-- message and its schedule.
 local function clean_up_options(task)
   if option(task, OPTION.JOB) then leave_job(task) end
+  local delivery = option(task, OPTION.DELIVERY)
+  if delivery then notify_bus_of_end(task.id, delivery) end
   local unique = option(task, OPTION.UNIQUE)
   if unique then release_unique_key(task, unique) end
   if unique and has_flag(task, FLAG.GOT_OWN_SIGNALS) then unread_signals.note_end(task, unique) end

@@ -74,6 +74,8 @@ class ReceivedEntry(NamedTuple):
     """
     crashes: int = 0
     """How many crashes the message may have caused. This is only set for workers."""
+    task_id: str = ""
+    """The task that a durable listener has started for the message, if any."""
 
     def message(self) -> Message:
         """Decodes the message. Raises ValueError if the entry is malformed."""
@@ -232,15 +234,18 @@ def _read_result(reply: Any) -> ReceiveResult:
         group, place, attempt, amount, width, *notes = words[start].decode().split(" ")
         end = start + 1 + int(width) * int(amount)
         batch = _read_batch(group, place, abs(int(attempt)), words[start + 1 : end], int(width))
-        # In replies to workers, the batch's heading may have two extra fields. The first field's
+        # In replies to workers, the batch's heading may have extra fields. The first field's
         # first letter says whether the messages are suspected of causing a crash. Its rest lists
         # the listeners that could not parse them.
         if notes:
-            note, crashes = notes
+            note, crashes, *task = notes
+            task_id = task[0].removesuffix("!") if task else ""
             suspicion = "" if note[0] == SUSPICION.NONE else note[0]
             tried = tuple(route for route in note[1:].split(",") if route)
             batch = [
-                entry._replace(suspicion=suspicion, tried=tried, crashes=int(crashes))
+                entry._replace(
+                    suspicion=suspicion, tried=tried, crashes=int(crashes), task_id=task_id
+                )
                 for entry in batch
             ]
         if int(attempt) < 0:

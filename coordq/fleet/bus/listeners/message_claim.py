@@ -28,6 +28,9 @@ _SPECS: Final = 1024
 _SEVERITY: Final = {
     SETTLEMENT.ACK: 0,
     SETTLEMENT.DROP: 1,
+    SETTLEMENT.TASK_FAILED: 1,
+    SETTLEMENT.AWAIT_TASK: 1,
+    SETTLEMENT.AWAIT_TASK_ASIDE: 1,
     SETTLEMENT.DEAD_LETTER: 2,
     SETTLEMENT.DEFER: 3,
     SETTLEMENT.RETURN: 4,
@@ -272,7 +275,7 @@ class MessageClaim:
         deliveries = self.max_deliveries or self.listener.max_deliveries
         message = self.message
         base = message.channel, self.listener.name, deliveries, message.tenant
-        if message.job_id or message.budgets:
+        if (message.job_id or message.budgets) and not self.listener.detached:
             spec = _spec_in_job(
                 base, message.job_id, message.budgets, is_clean_up=message.is_clean_up
             )

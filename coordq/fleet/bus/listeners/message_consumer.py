@@ -47,6 +47,7 @@ from coordq.fleet.bus.calls.receive import (
     ReceivedEntry,
 )
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
+from coordq.fleet.bus.listeners.durable import DurableListeners
 from coordq.fleet.bus.listeners.event_tenant import read_flow_tenant, read_task_tenant
 from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
@@ -132,6 +133,7 @@ class MessageConsumer:
         self._refusals = BackgroundTasks()
         """The asyncio tasks that reroute or dead-letter messages that no local listener handles."""
         self._nonces = NonceExpiry(engine)
+        self._durable = DurableListeners(engine, self.groups)
         self._loops = BackgroundTasks()
         self._jobs = JobCancellations(engine)
         self._job_watch: asyncio.Task[None] | None = None
@@ -511,8 +513,8 @@ class MessageConsumer:
             if needs_tenant and not await self._add_tenant(claim):
                 consumer.end_message(claim.entry, SETTLEMENT.RETURN, delay_ms=RETRY_MS)
                 return False
-            if claim.message.job_id and await self._is_of_cancelled_job(claim):
-                return await self._drop(consumer, claim)
+            if _needs_check(claim) and await self._settle_without_run(consumer, claim):
+                return True
             run = self._run_with_deadline if claim.listener.timeout_ms else self._executor.run
             running = run(claim)
             if metrics.records_runs:
@@ -537,6 +539,21 @@ class MessageConsumer:
             _log.exception("message %s (%s) could not be handled", claim.id, claim.name)
             self._retry(consumer, claim.entry, f"internal: {error}")
             return False
+
+    async def _settle_without_run(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
+        """Drops a cancelled message, or leaves it to a task. Returns False if it has to run."""
+        # A message that has a task waits for it, even if that task only has to clean up.
+        has_task = bool(claim.entry.received.task_id)
+        if not has_task and await self._is_of_cancelled_job(claim):
+            await self._drop(consumer, claim)
+            return True
+        if not has_task and not claim.listener.durable:
+            return False
+        decision = await self._durable.handle(claim, self._stand_ins.own_group(claim.group))
+        if decision is not None:
+            action, delay_ms, reason = decision
+            consumer.end_message(claim.entry, action, delay_ms=delay_ms, reason=reason)
+        return decision is not None
 
     async def _is_of_cancelled_job(self, claim: MessageClaim) -> bool:
         """Returns whether a message's job is cancelled. If not, the job is watched from now on."""
@@ -657,6 +674,10 @@ class MessageConsumer:
             reason = _reason_and_traceback(outcome) if kind == "retry" else kind
             consumer.end_message(entry, SETTLEMENT.NACK, delay_ms=outcome.delay_ms, reason=reason)
         return kind == "succeeded"
+
+
+def _needs_check(claim: MessageClaim) -> bool:
+    return bool(claim.message.job_id or claim.listener.durable or claim.entry.received.task_id)
 
 
 def _reason(outcome: TaskOutcome) -> str:

@@ -51,6 +51,7 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
+from coordq.work.handlers.repeats import calling_task
 from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.options.values import to_seconds
@@ -262,7 +263,7 @@ class AsyncSession(AsyncAPIBase):
         """
         whole("offer", offer, 1)
         nonce = self._speaker.nonce(kind, (), (offer, body))
-        if self._speaker.key:
+        if self._speaker.key or calling_task():
             # Check whether an earlier attempt of this handler already sent this response. To do so,
             # send it with an impossible `expected_turn`. If Redis knows the nonce, it returns the
             # existing turn. Otherwise the call raises Conflict and adds nothing.

@@ -17,6 +17,7 @@ from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import Turn
 from coordq.work.handlers.message_body import plain_body
+from coordq.work.handlers.repeats import position_in_task
 from coordq.work.tasks.options.spec import MessageChain
 
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
@@ -76,12 +77,13 @@ class SessionSpeaker:
     def nonce(self, kind: str, to: Sequence[str], body: Any) -> str:
         """Returns the value by which Redis detects a duplicate of the next turn.
 
-        A retried handler that sends the same turns in the same order gets the same values. If `key`
-        is empty, the value is random.
+        A retried handler that sends the same turns in the same order gets the same values. Outside
+        tasks, the value is random if `key` is empty.
         """
-        if not self.key:
-            return uuid4().hex
         recipients = " ".join(sorted(to))
+        if not self.key:
+            subject = f"{self.session_id} {self.name} {recipients}"
+            return position_in_task(subject, (kind, plain_body(body))) or uuid4().hex
         turns, previous_hash = self._sent.get(recipients, (0, recipients))
         chained_hash = digest(previous_hash, kind, plain_body(body))
         self._sent[recipients] = turns + 1, chained_hash

@@ -172,11 +172,16 @@ def append_turn(
     return named_call("sessions/append_turn", shard_of(session_id), args, read)
 
 
-def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:
+def answer(
+    message: Message, body: Any, speaker: str, *, delivery: str = "", is_only_answer: bool = False
+) -> Call[SentTurn]:
     """Replies to a request in a session, and appends the reply as a turn unless it is a duplicate.
 
     Raises InvalidInput (invalid-message) or PayloadTooLarge. Running the call may raise the same
     errors as `append_turn`.
+
+    Args:
+        is_only_answer: Whether a second answer is a duplicate even if its body differs.
     """
     session_id = message.channel[1:]
     encoded = encode_message(
@@ -185,10 +190,11 @@ def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> 
         sender=speaker,
         kind="reply",
         correlation_id=message.id,
+        tenant=message.tenant,
         shard=shard_of(session_id),
     )
     requester = message.reply_to.partition(":")[2]
-    nonce = f"reply:{message.id}:{digest(plain_body(body))}"
+    nonce = f"reply:{message.id}:{'' if is_only_answer else digest(plain_body(body))}"
     answers = (requester, message.id, delivery)
     return append_turn(session_id, speaker, encoded, nonce=nonce, answers=answers)
 

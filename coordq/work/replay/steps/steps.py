@@ -77,6 +77,13 @@ WAIT_IN_WORKER_MAX_S: Final = 600.0
 _log: Final = logging.getLogger("coordq.worker")
 
 
+_has_spent: Final[set[tuple[str, str]]] = set()
+"""The names of the durable listeners and step functions that have called `ctx.spend` here.
+
+Nothing else tells beforehand that such a step is paid, and an endless debate has to stop.
+"""
+
+
 class StepCall(DurableCall):
     """One call of `ctx.step`."""
 
@@ -298,6 +305,8 @@ class Steps:
 
     def note_spending(self, step: StepCall, units: float, tokens: float) -> None:
         """Records what a step has reported with `ctx.spend`."""
+        if units and self._run.claim.spec.delivery:
+            _has_spent.add(self._origin_of(step))
         step.cost += units
         step.tokens += tokens
         self.spent_tokens += tokens
@@ -522,8 +531,20 @@ class Steps:
         if limits.must_stop(step):
             raise asyncio.CancelledError
 
+    def _is_paid(self, step: StepCall) -> bool:
+        is_model_call = step.summary is not None and step.summary.kind == "model"
+        return is_model_call or bool(step.options.limits) or self._origin_of(step) in _has_spent
+
+    def _origin_of(self, step: StepCall) -> tuple[str, str]:
+        function = step.function.func
+        return self._run.claim.name, getattr(function, "__qualname__", type(function).__name__)
+
     async def _check_budget(self, step: StepCall) -> None:
         run = self._run
+        spec = run.claim.spec
+        # A sender's budget stops only those steps of a durable listener that cost something.
+        if spec.delivery and spec.budget is None and not self._is_paid(step):
+            return
         try:
             await run.backend.check_budget(run.claim, f"Step {step.key!r}")
         except BudgetExceeded:

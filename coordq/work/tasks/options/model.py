@@ -278,7 +278,7 @@ class TaskTemplate:
         A task that has its own budget inherits no other. This lets a recurring task enqueue its
         successor with a fresh budget. A spawned task, in contrast, always inherits its parent's.
         """
-        template = self._with_budgets(origin.budgets) if self.spec.budget is None else self
+        template = self.with_budgets(origin.budgets) if self.spec.budget is None else self
         if origin.trace:
             template = replace(template, spec_line=template.line_with_trace(origin.trace))
         if origin.chain and not self.spec.message_chain:
@@ -302,7 +302,7 @@ class TaskTemplate:
         Raises:
             InvalidInput: The depth exceeds COORDQ_MAX_DEPTH (`depth-limit-exceeded`).
         """
-        child = self._with_budgets(origin.budgets).caused_by(origin)
+        child = self.with_budgets(origin.budgets).caused_by(origin)
         child = child.with_field(OPTION.SPAWNED_BY, parent_id, parent=parent_id)
         if parent.plan_tasks:
             child = child.with_plan_tasks(parent.plan_tasks)
@@ -319,7 +319,8 @@ class TaskTemplate:
             )
         return child.with_field(OPTION.DEPTH, depth, depth=depth)
 
-    def _with_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
+    def with_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
+        """Returns a copy that counts against these budgets, even if it has its own too."""
         if not owners or self.spec.inherited_budgets:
             return self
         return self.with_field(OPTION.INHERITED_BUDGETS, ",".join(owners), inherited_budgets=owners)

@@ -85,6 +85,8 @@ class TaskSpec:
     """The ID of the job that the task has joined, if any. See `job_id`."""
     is_clean_up: bool = False
     """Whether a clean-up step has caused the task, which then runs even if its job is cancelled."""
+    delivery: str = ""
+    """For the task of a durable listener, its encoded message. See `OPTION.DELIVERY`."""
     flow: str = ""
     """The ID of the task's flow, if any."""
     edges: tuple[str, ...] = ()
@@ -260,6 +262,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.INHERITED_BUDGETS: ",".join(spec.inherited_budgets),
         OPTION.JOB: spec.job,
         OPTION.IS_CLEAN_UP: "1" if spec.is_clean_up else "",
+        OPTION.DELIVERY: spec.delivery,
         OPTION.FLOW: spec.flow,
         OPTION.EDGES: ",".join(spec.edges),
         OPTION.CONDITIONS: quote("\n".join(spec.conditions)),
@@ -328,6 +331,7 @@ def _parse(line: bytes) -> TaskSpec:
         inherited_budgets=tuple(filter(is_id, budget_owners)),
         job=job if is_id(job := options.get(OPTION.JOB, "")) else "",
         is_clean_up=OPTION.IS_CLEAN_UP in options,
+        delivery=options.get(OPTION.DELIVERY, ""),
         flow=options.get(OPTION.FLOW, ""),
         edges=tuple(filter(None, options.get(OPTION.EDGES, "").split(","))),
         conditions=() if conditions is None else tuple(unquote(conditions).split("\n")),

@@ -189,7 +189,8 @@ def listener_route(listener: Listener) -> str:
     """Returns a hash that is equal for listeners with the same name, patterns and validation."""
     schema = _hash_of(listener.signature.schema, {})
     identity = (listener.name, listener.kind, sorted(listener.patterns), schema)
-    return short_hash(repr(identity).encode())
+    suffix = " durable" if listener.durable else ""
+    return short_hash(f"{identity!r}{suffix}".encode())
 
 
 def _hash_of(part: Any, seen: dict[int, str]) -> str:

@@ -84,7 +84,7 @@ UNKNOWN_SNOOZE_S: Final = 5.0
 """How long a task is postponed if this worker has no handler for it."""
 
 # Why a handler cannot use steps, waits and the other durable methods of its context.
-_LISTENER: Final = "a listener is not durable; enqueue a task for this work with ctx.client"
+_LISTENER: Final = "this listener is not durable; declare it with durable=True"
 _BATCHED: Final = "a batch is one run for many tasks; make it a task without batch="
 
 _NO_REPORTER: Final = NullReporter()

@@ -1,0 +1,185 @@
+"""Hands the messages of durable listeners to tasks, and settles them when those tasks have ended.
+
+A message is delivered at least twice. The first delivery enqueues the task and returns the message
+to Redis, where it keeps its place (lua/bus/lib/await_task.lua). The delivery after the end of the
+task sends the reply and acknowledges the message. Both can be repeated after a crash, because the
+task's ID is derived from the message.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import SETTLEMENT
+from coordq.errors import (
+    BlobStoreUnavailable,
+    CoordqError,
+    InvalidArguments,
+    PayloadTooLarge,
+    ReadOnly,
+    RedisFull,
+    RedisUnreachable,
+    TaskNotFound,
+)
+from coordq.fleet.bus.calls.receive import EVENTS
+from coordq.fleet.bus.listeners.delivery_task import task_reply, task_request
+from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
+from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.cancel import cancel_task
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.task_builder import TaskBuilder
+from coordq.work.values.ambiguous_values import with_other_readings
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
+    from coordq.fleet.bus.listeners.message_claim import MessageClaim
+
+CHECK_MS: Final = 60_000
+"""How often a consumer looks at a message's unfinished task, which may have lost its handler."""
+RETRY_MS: Final = 1000
+REASON_MAX: Final = 200
+REPLACED: Final = "its listener was renamed or is no longer durable, and gets the message again"
+_TEMPORARY: Final = (RedisFull, RedisUnreachable, ReadOnly, BlobStoreUnavailable)
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class Decision(NamedTuple):
+    """What becomes of a delivery, as in `Settlement`."""
+
+    action: str
+    delay_ms: int = 0
+    reason: str = ""
+
+
+class DurableListeners:
+    """Starts and follows the tasks of one process's durable listeners."""
+
+    def __init__(self, engine: AsyncEngine, groups: ListenerGroups) -> None:
+        self._engine = engine
+        self._groups = groups
+        self._builder = TaskBuilder(engine.shards)
+
+    async def handle(self, claim: MessageClaim, group: str) -> Decision | None:
+        """Handles a message whose listener is durable, or was so when it first got the message.
+
+        Returns None if the message is left to the executor. That runs a plain listener, and passes
+        on or rejects a body that does not match the listener.
+
+        Args:
+            group: The group of the claim's listener, which differs from the message's for a
+                stand-in.
+        """
+        try:
+            task = await self._read(claim.entry.received.task_id)
+            if task is not None and not await self._is_replaced(task, claim, group):
+                return await self._follow(task, claim)
+            body = _valid_body(claim) if claim.listener.durable else None
+            return None if body is None else await self._start(claim, body)
+        except _TEMPORARY as error:
+            _log.warning("message %s (%s) has to wait: %s", claim.id, claim.name, error)
+            return Decision(SETTLEMENT.RETURN, RETRY_MS)
+        except CoordqError as error:
+            reason = f"{error.code}: {error.message}"[:REASON_MAX]
+            _log.error("message %s (%s) becomes a dead letter: %s", claim.id, claim.name, reason)
+            await self._reply(claim, claim.id, {"code": "failed", "message": reason}, "error")
+            return Decision(SETTLEMENT.DEAD_LETTER, reason=reason)
+
+    async def _read(self, task_id: str) -> Task | None:
+        if task_id:
+            with suppress(TaskNotFound):
+                return (await self._engine.run(get_task(task_id, large_args=False))).task
+        return None
+
+    async def _is_replaced(self, task: Task, claim: MessageClaim, group: str) -> bool:
+        """Cancels a task if a deploy has removed its handler, and returns whether it has."""
+        if claim.listener.durable and task.name == claim.listener.task_name:
+            return False
+        if task.state.ended:
+            return str((task.error or {}).get("message")).startswith(REPLACED)
+        own = [self._groups.routes[claim.name]]
+        # Wait for a version that is only restarting too, as for a message that needs no reply.
+        message = claim.message._replace(reply_to="")
+        has_other_version = await self._groups.other_route(claim.shard, group, message, tried=own)
+        if has_other_version or task.state is TaskState.RUNNING:
+            return False
+        await self._engine.run(cancel_task(task.id, reason=REPLACED, force=True))
+        return True
+
+    async def _start(self, claim: MessageClaim, body: bytes) -> Decision:
+        message = claim.message
+        is_event = claim.entry.received.place[0] == EVENTS
+        # Each event about one of the listener's own tasks would cause further events.
+        if is_event and message.body.get("name") == claim.listener.task_name:
+            return Decision(SETTLEMENT.ACK)
+        request = await blobs.store_args(self._engine, task_request(claim, body, self._builder))
+        result = await operations.enqueue(self._engine, request)
+        if is_event:  # Events share their stream entries, have no order and need no reply.
+            return Decision(SETTLEMENT.ACK)
+        if result.created:
+            return _await_task(claim, result.id)
+        if task := await self._read(result.id):
+            return await self._follow(task, claim)
+        return await self._give_up(claim, result.id, "failed", "has been deleted")
+
+    async def _follow(self, task: Task, claim: MessageClaim) -> Decision:
+        if not task.state.ended:
+            return _await_task(claim, task.id)
+        if task.state is not TaskState.SUCCEEDED:
+            error = task.error or {}
+            text = f"{error.get('type')}: {error.get('message')}"
+            how = "has failed" if task.state is TaskState.FAILED else "was cancelled"
+            return await self._give_up(claim, task.id, str(error.get("reason")), f"{how}: {text}")
+        if claim.needs_reply:
+            result = await blobs.load_value(self._engine, task.result)
+            try:
+                await self._reply(claim, task.id, result, "last")
+            except PayloadTooLarge as error:
+                return await self._give_up(claim, task.id, "failed", f"cannot reply: {error}")
+        return Decision(SETTLEMENT.ACK)
+
+    async def _give_up(self, claim: MessageClaim, task_id: str, code: str, what: str) -> Decision:
+        """Replies with an error. The message is dropped, since a failed task is the dead letter."""
+        text = " ".join(f"task {task_id} {what}".split())[:REASON_MAX]
+        error = {"code": code if code in PROPAGATED_ERRORS else "failed", "message": text}
+        await self._reply(claim, task_id, error, "error")
+        return Decision(SETTLEMENT.TASK_FAILED, reason=text)
+
+    async def _reply(self, claim: MessageClaim, task_id: str, body: Any, kind: str) -> None:
+        if not claim.needs_reply:
+            return
+        call = task_reply(claim.message, claim.group, claim.agent_name, task_id, body, kind)
+        try:
+            await self._engine.run(call)
+        except _TEMPORARY:
+            raise
+        except CoordqError as error:  # For example, the session is closed.
+            _log.warning("message %s (%s) could not be answered: %s", claim.id, claim.name, error)
+
+
+def _await_task(claim: MessageClaim, task_id: str) -> Decision:
+    # A question keeps its order by itself, because its sender waits. If it held up the mailbox,
+    # an agent could serve only one job at a time, and two agents could not ask each other.
+    is_strict = claim.message.turn or claim.listener.explicit_settings.get("ordered")
+    is_aside = claim.needs_reply and claim.listener.reads_mailbox and not is_strict
+    action = SETTLEMENT.AWAIT_TASK_ASIDE if is_aside else SETTLEMENT.AWAIT_TASK
+    return Decision(action, CHECK_MS, task_id)
+
+
+def _valid_body(claim: MessageClaim) -> bytes | None:
+    """Returns the body in a form that the listener accepts, or None if there is none."""
+    listener = claim.listener
+    body = claim.args
+    if (readings := claim.message.other_readings) and (errors := listener.errors_in(body)):
+        with suppress(Exception):  # As in the executor, the body then stays as it is.
+            body = with_other_readings(body, readings, errors)
+    try:
+        listener.bind_json(body)
+    except InvalidArguments:
+        return None
+    return body
