@@ -118,6 +118,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.jobs._sync.api import Job as Job
     from coordq.work.jobs.api import AsyncJob as AsyncJob
+    from coordq.work.jobs.cost import Bill as Bill
+    from coordq.work.jobs.cost import CostGroup as CostGroup
     from coordq.work.jobs.model import JobStatus as JobStatus
     from coordq.work.journal.model import StepRecord as StepRecord
     from coordq.work.journal.output.model import OutputItem as OutputItem
@@ -171,6 +173,7 @@ _MODULE_OF = {
     "AttemptError": "coordq.work.handlers.middleware",
     "Backoff": "coordq.work.tasks.options.backoff",
     "Batch": "coordq.work.handlers.batch",
+    "Bill": "coordq.work.jobs.cost",
     "Budget": "coordq.work.tasks.calls.budgets",
     "CausalContext": "coordq.fleet.bus.causal.clock",
     "CausalRelation": "coordq.fleet.bus.causal.clock",
@@ -184,6 +187,7 @@ _MODULE_OF = {
     "ConsumerGroup": "coordq.fleet.bus.calls.consumer_group",
     "Context": "coordq.work.handlers.context",
     "CoordqError": "coordq.errors",
+    "CostGroup": "coordq.work.jobs.cost",
     "Delivery": "coordq.fleet.bus._sync.delivery",
     "Depends": "coordq.work.handlers.injection",
     "Duration": "coordq.base.durations",

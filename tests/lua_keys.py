@@ -43,6 +43,8 @@ LUA_KEYS = {
     "kept-results:page": "The newest results that stay for a day: STRING, expires.",
     "short-of-memory": "Exists if Redis was recently above `FILL_LEVEL.HISTORY`: STRING, expires.",
     "spare-cursor:<kind>": "The position of the scan for stale `spare-*` entries: STRING, expires.",
+    "bills:<kind>:sizes": "The estimated bytes of each bill, and of all: HASH, expires.",
+    "run-totals:<run>": "What a run has last reported as spent: HASH, expires.",
     "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "How long to keep each large value whose task does not exist: HASH.",
     "blob-owners": "Tasks that received large arguments from a later enqueue: HASH, by blob.",

@@ -193,6 +193,14 @@ class JOBS:
 
     CANCEL_KEPT_MS: Final = 604_800_000
     """How long a job stays cancelled, so that its late tasks and messages are stopped too."""
+    COST_GROUPS_MAX: Final = 200
+    """How many combinations of agent, task name and model one shard's part of a bill has."""
+    TENANT_COST_KEPT_MS: Final = 5_356_800_000
+    """How long a tenant's cost is kept at least, so that last month's invoice can be written."""
+    RUN_TOTALS_KEPT_MS: Final = 600_000
+    """How long a run's spending is remembered, so that a repeated report adds nothing."""
+    CALL_HOLDER_MS: Final = 30_000
+    """How long the model call of a crashed listener keeps its permit."""
 
 
 class FLOWS:

@@ -12,7 +12,7 @@ ARGV[1]  ticket    the ID under which the step was waiting for a limit, or "" if
 ARGV[2]  permit    the name under which this attempt requested its permit, even if it was never
                    granted
 ARGV[3]  fence     the fencing token of the task's claim
-ARGV[4]  queue     the task's queue
+ARGV[4]  queue     the task's queue, or "" for a listener
 ARGV[5]  spent     a JSON object that maps each limiter to the step's actual cost. This cost
                    replaces the estimate that was reserved.
 ARGV[6]  paused    the name of a limiter to pause on all shards, or "" to pause none
@@ -49,7 +49,8 @@ if ARG.ticket ~= '' then steps.finish(ARG.ticket, ARG.fence, {}) end
 steps.finish(ARG.permit, ARG.fence, spent)
 if limits.next_wake_ms then
   promote()
-  add_markers(ARG.queue, '*', 1) -- Wake an idle worker, so that it learns the new due time.
+  -- Wake an idle worker, so that it learns the new due time.
+  if ARG.queue ~= '' then add_markers(ARG.queue, '*', 1) end
 end
 flush_changes()
 return 1

@@ -9,10 +9,10 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  request   a JSON object with these fields (limits/lib/step_limits explains the terms):
          ticket        the ID under which the step waits
          permit        the ID of this attempt's permit
-         fence         the run's fencing token
+         fence         the run's fencing token, or 0 for a listener
          process       the worker process that asks
          key, cost     the step's key and its declared cost
-         queue         the task's queue
+         queue         the task's queue, or "" for a listener
          priority      the task's priority, as a digit
          holders       the task and enclosing steps that keep permits while this step waits; see
                        limits/lib/step_deadlock
@@ -53,7 +53,8 @@ local request = cjson.decode(ARG.request)
 local reply = steps.start(request)
 if limits.next_wake_ms then
   promote() -- Fire the due timers, which wake the next waiting steps.
-  add_markers(request.queue, '*', 1) -- Wake an idle worker, so that it learns the next due time.
+  -- Wake an idle worker, so that it learns the next due time.
+  if request.queue ~= '' then add_markers(request.queue, '*', 1) end
 end
 flush_changes()
 return reply

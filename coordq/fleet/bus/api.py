@@ -49,6 +49,7 @@ from coordq.fleet.bus.dead_letters.api import AsyncBusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.operations import publish_messages
 from coordq.fleet.bus.publishing import TIMEOUT_S, Item, OverflowPolicy, PublishResult
+from coordq.fleet.bus.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.subscriptions.async_subscription import AsyncSubscription
 from coordq.fleet.bus.subscriptions.group_member import GroupMember
 from coordq.fleet.bus.subscriptions.prefetch_buffer import PREFETCH, PrefetchBuffer
@@ -177,6 +178,7 @@ class AsyncBusAPI(AsyncAPIBase):
             return PublishResult(envelope.get("id") or new_id(), receivers=1)
         if topology_check.needs_topology_check(topic, envelope):
             envelope = await self._check_topology(topology_check.allowed, topic, envelope)
+        await pass_on_budgets(self._engine)
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, self._with_origin(envelope))
             add_to_span([message])
@@ -212,6 +214,7 @@ class AsyncBusAPI(AsyncAPIBase):
             items = call.new(items)
         if topology_check.any_needs_check(items, envelope):
             items = await self._check_topology(topology_check.all_allowed, items, envelope)
+        await pass_on_budgets(self._engine)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, self._with_origin(envelope))
             add_to_span(messages)
@@ -452,6 +455,7 @@ class AsyncBusAPI(AsyncAPIBase):
         policy = publishing.overflow_policy(on_full, timeout)
         request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = await self._topology() if request.sender else None
+        await pass_on_budgets(self._engine)
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:
             decision = await self._routing.route(text, among=send.among)

@@ -27,7 +27,7 @@ from coordq.fleet.bus.channel import check_channel, mailbox
 from coordq.work.tasks.options.values import to_seconds
 
 TOPIC: Final = "topic:"
-PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")
+PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded", "budget-exceeded")
 """Error codes that `ask` re-raises unchanged, instead of as a plain AskFailed.
 
 If handler A asks B and B fails with such a code, A fails with the same code. Keep these codes in

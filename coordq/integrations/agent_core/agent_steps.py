@@ -21,13 +21,12 @@ from pydantic import BaseModel
 
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
-from coordq.base.handler_state import current_message
 from coordq.base.names import KEY_MAX
 from coordq.base.terminal import printable
-from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.agent_core.agent_events import emit_approval
 from coordq.work.handlers.context import Context
+from coordq.work.jobs.spending import MODEL_NAME_MAX
 from coordq.work.limits.model import check_limits
 from coordq.work.replay.current import current_context, refuse_agent
 from coordq.work.replay.errors.final_errors import is_replayed, mark_final
@@ -169,16 +168,6 @@ def parallel_runs_error(
     return ctx._fail(mistake)  # noqa: SLF001 - internal API
 
 
-def warn_if_in_listener(agent: str) -> None:
-    """Logs a warning if the agent runs in a listener, where its calls are not durable."""
-    if current_message():
-        warn_once(
-            _log,
-            f"the agent {agent} runs in a listener, which has no steps, so each delivery of the "
-            "message pays for all its calls again. Let the listener enqueue a task that runs it",
-        )
-
-
 # -- Options and spending of model calls -----------------------------------------------------------
 
 
@@ -204,15 +193,20 @@ class ModelOptions:
         tokens = self.tokens or outer.tokens
         return dataclasses.replace(self, limits=limits, cost=cost, tokens=tokens)
 
-    def spend(self, answer: object, tokens: int) -> None:
-        """Charges a model's answer to the budgets and the limits.
+    def spend(
+        self, answer: object, tokens: int, model: object, ctx: Context[Any] | None = None
+    ) -> float:
+        """Charges a model's answer to the budgets, the limits and the bill.
 
-        Both are charged `tokens`, unless the user has given a function for them.
+        Each is charged `tokens`, unless the user has given a function for it. Returns the amount
+        for the limits.
         """
         units = self.cost(answer) if self.cost else tokens
         # Some servers report more cached tokens than input tokens, and functions subtract them.
         counted = max(self.tokens(answer), 0) if self.tokens else tokens
-        current_context().spend(units, tokens=counted)
+        name = printable(str(model or ""))[:MODEL_NAME_MAX]
+        (ctx or current_context())._spend(units, counted, name, tokens)  # noqa: SLF001 - internal API
+        return counted
 
 
 def has_budget(ctx: Context) -> bool:

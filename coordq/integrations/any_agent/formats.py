@@ -211,6 +211,11 @@ class ModelRequest:
         answer_format = self.endpoint, bool(self.body.get("stream")), schemas
         return digest(answer_format, references, _with_numbered_calls(self.turns, {}))
 
+    def returns_file(self, headers: Any) -> bool:
+        """Returns whether the answer with these headers has no structure to read, as with audio."""
+        is_structured = re.search("json|event-?stream", headers.get("content-type", ""))
+        return self.endpoint.startswith("audio") and not is_structured
+
     def estimate(self) -> int:
         """Estimates the tokens of the request and its answer."""
         max_tokens = agent_steps.max_tokens_in(self.body)

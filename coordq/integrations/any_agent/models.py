@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import re
 import socket
 import zlib
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
@@ -38,6 +37,7 @@ from coordq.integrations.any_agent.formats import (
     ProviderError,
     may_call_model,
 )
+from coordq.integrations.any_agent.in_listener import CountedRequest, counted_request, listener_runs
 from coordq.integrations.any_agent.step_keys import StepKeys, is_begun_by_0_5, step_keys
 from coordq.integrations.any_agent.tools import patch_mcp
 from coordq.work.journal.summary import StepSummary
@@ -72,8 +72,8 @@ def durable_models(
 
     Write `with durable_models():` in both `def` and async tasks. It covers the APIs of OpenAI,
     Anthropic, Gemini, Bedrock and Cohere, and compatible servers, if the client uses httpx or
-    httpx2. Outside a task it does nothing. A replay runs the agent's own tools again, unless they
-    have `durable_tool`.
+    httpx2. A replay runs the agent's own tools again, unless they have `durable_tool`. In a plain
+    listener only budgets and limits apply, and outside handlers it does nothing.
 
     Args:
         limits: The limits that each request waits for, and takes its tokens from.
@@ -101,11 +101,12 @@ def durable_models(
         to_seconds("approval_timeout", approval_timeout)
     ctx = find_task_context()
     if ctx is None:
-        agent_steps.warn_if_in_listener("in durable_models")
-        yield
+        with listener_runs.start("in durable_models", options) as run:
+            if run is not None:
+                _patch_clients()
+            yield
         return
-    when_imported("httpx", _patch_httpx)
-    when_imported("httpx2", _patch_httpx)
+    _patch_clients()
     when_imported("mcp.client.session", patch_mcp)
     block = Block(ctx, options, approval_timeout, tuple(exclude_mcp_tools))
     if outer := current_block():
@@ -117,6 +118,11 @@ def durable_models(
         block.end(error)
         raise
     block.end(None)
+
+
+def _patch_clients() -> None:
+    when_imported("httpx", _patch_httpx)
+    when_imported("httpx2", _patch_httpx)
 
 
 def _patch_httpx(httpx: Any) -> None:
@@ -140,10 +146,10 @@ def _patch_httpx(httpx: Any) -> None:
 
 def _as_model_step(
     httpx: Any, send: AsyncFunction, client: Any, http_request: Any, options: dict[str, Any]
-) -> _ModelStep | None:
+) -> _ModelStep | CountedRequest | None:
     """Returns the step for an httpx request, or None if the request is to be sent as usual."""
     if not may_be_in_block():
-        return None
+        return counted_request(httpx, send, client, http_request, options)
     request = ModelRequest.parse(http_request)
     if not (request or may_call_model(http_request)) or (block := current_block()) is None:
         return None
@@ -342,9 +348,7 @@ class _ModelStep:
                     body += piece
                 text = body[:_ERROR_MAX].decode(errors="replace")
                 raise ProviderError(response.status_code, text, response.headers)
-            content_type = response.headers.get("content-type", "")
-            is_structured = re.search("json|event-?stream", content_type)
-            reader.is_file = self.request.endpoint.startswith("audio") and not is_structured
+            reader.is_file = self.request.returns_file(response.headers)
             async for piece in pieces:
                 await self._emit(ctx, reader.feed(piece))
             await self._emit(ctx, reader.finish())
@@ -398,7 +402,7 @@ class _ModelStep:
         tokens = usage.input_tokens + usage.output_tokens
         note_answer(model, "".join(reader.texts), sorted(reader.tools), tokens)
         try:
-            self.block.options.spend(usage, tokens)
+            self.block.options.spend(usage, tokens, model)
         except Exception as error:
             # The user's function has failed. Each retry, also by the SDK, would pay for an answer.
             self.block.fatal_error = self.block.ctx._fail(mark_final(error))  # noqa: SLF001 - internal API

@@ -10,7 +10,7 @@ import pkgutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, NamedTuple
 
 from langchain_core.language_models import BaseChatModel
@@ -27,7 +27,7 @@ from coordq.integrations.agent_core.bridge import (
     awaitable_context,
     call_blocking,
 )
-from coordq.integrations.langchain import private_names, tools
+from coordq.integrations.langchain import in_listener, private_names, tools
 from coordq.integrations.langchain.graph_run import (
     GraphCaller,
     current_caller,
@@ -61,6 +61,7 @@ def install() -> None:
     _patch(f"{model}.invoke", f"{model}.ainvoke", _on_model)
     _patch_graphs(Pregel)
     _patch_model_streams(BaseChatModel)
+    _patch_for_listeners(BaseChatModel)
     _patch_store(InMemoryStore)
 
 
@@ -115,7 +116,7 @@ async def _on_tool(call: _Call, tool: Any, tool_input: Any, *args: Any, **kwargs
 
 
 async def _on_model(call: _Call, model: Any, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002 - as in LangChain
-    model_call = ModelCall(call.caller, call.ctx, model, input, config, kwargs, call.is_blocking)
+    model_call = ModelCall(model, input, config, kwargs, call.caller, call.ctx, call.is_blocking)
     return await model_call.run()
 
 
@@ -206,6 +207,37 @@ def _patch_model_streams(model_class: Any) -> None:
         return (astream if current_caller() is None else one_chunk)(*args, **kwargs)
 
     model_class.stream, model_class.astream = stream_step, astream_step
+
+
+def _patch_for_listeners(model_class: Any) -> None:
+    invoke, ainvoke = model_class.invoke, model_class.ainvoke
+    stream, astream = model_class.stream, model_class.astream
+    current_run = in_listener.listener_runs.current
+
+    @wraps(invoke)
+    def counted_invoke(*args: Any, **kwargs: Any) -> Any:
+        if (run := current_run()) is None:
+            return invoke(*args, **kwargs)
+        counted = partial(in_listener.invoke, is_blocking=True)
+        return call_blocking(counted, run, as_async(invoke), args, kwargs)
+
+    @wraps(ainvoke)
+    async def counted_ainvoke(*args: Any, **kwargs: Any) -> Any:
+        if (run := current_run()) is None:
+            return await ainvoke(*args, **kwargs)
+        return await in_listener.invoke(run, ainvoke, args, kwargs, is_blocking=False)
+
+    def counting(original: Any, count: Any) -> Any:
+        @wraps(original)
+        def counted_stream(*args: Any, **kwargs: Any) -> Any:
+            chunks, run = original(*args, **kwargs), current_run()
+            return chunks if run is None else count(run, chunks, args, kwargs)
+
+        return counted_stream
+
+    model_class.invoke, model_class.ainvoke = counted_invoke, counted_ainvoke
+    model_class.stream = counting(stream, in_listener.stream)
+    model_class.astream = counting(astream, in_listener.astream)
 
 
 def _as_chunk(answer: AIMessage) -> AIMessageChunk:

@@ -59,15 +59,51 @@ def _new_results(run: GraphRun, messages: Any) -> dict[str, Any]:
 
 
 @dataclass(eq=False, repr=False)  # No repr, because the model may hold secrets.
-class ModelCall:
-    """One call of a chat model. `settings` are the keyword arguments, such as the tools."""
+class ModelRequest:
+    """The arguments of a chat model's call. `settings` are the keywords, such as the tools."""
 
-    caller: GraphCaller
-    ctx: Any
     model: BaseChatModel
     messages: Any
     config: Any
     settings: dict[str, Any]
+
+    @property
+    def model_name(self) -> str:
+        """The name under which the model is asked."""
+        return str(getattr(self.model, "model_name", None) or getattr(self.model, "model", ""))
+
+    def estimate(self) -> int:
+        """Estimates the tokens of the request and its answer."""
+        max_tokens = agent_steps.max_tokens_in(vars(self.model) | self.settings)
+        return agent_steps.estimate_tokens(self._sent(), max_tokens)
+
+    def usage_of(self, answer: AIMessage) -> tuple[AIMessage, int, str]:
+        """Returns the answer with its usage, which may be estimated, its tokens and its model."""
+        name = answer.response_metadata.get("model_name") or self.model_name
+        tokens = answer.usage_metadata["total_tokens"] if answer.usage_metadata else 0
+        if not tokens:
+            content = [answer.content, answer.tool_calls]
+            sent, answered = agent_steps.estimate_usage(name, self._sent(), content)
+            tokens = sent + answered
+            usage = {"input_tokens": sent, "output_tokens": answered, "total_tokens": tokens}
+            answer = answer.model_copy(update={"usage_metadata": usage})
+        return answer, tokens, name
+
+    def _sent(self) -> object:
+        return [without_message_ids(self._prompt()), self.settings]
+
+    def _prompt(self) -> list[BaseMessage]:
+        # `convert_to_messages` accepts messages, dictionaries and the output of a prompt template.
+        is_text = isinstance(self.messages, str)
+        return convert_to_messages([self.messages] if is_text else self.messages)
+
+
+@dataclass(eq=False, repr=False)
+class ModelCall(ModelRequest):
+    """One call of a chat model in a task."""
+
+    caller: GraphCaller
+    ctx: Any
     is_blocking: bool
 
     async def run(self) -> AIMessage:
@@ -102,19 +138,12 @@ class ModelCall:
 
     async def _step(self, key: str) -> Any:
         limits = self.caller.options.limits
-        estimate = 0
-        if limits:
-            max_tokens = agent_steps.max_tokens_in(vars(self.model) | self.settings)
-            estimate = agent_steps.estimate_tokens(self._sent(), max_tokens)
-        name = getattr(self.model, "model_name", None) or getattr(self.model, "model", "")
-        step = with_summary(self.ctx.step, StepSummary("model", str(name), self.caller.node))
+        estimate = self.estimate() if limits else 0
+        step = with_summary(self.ctx.step, StepSummary("model", self.model_name, self.caller.node))
         with self.caller.run.as_framework_call(is_model=True):
             return await agent_steps.model_step(
                 step, key, self._attempt, limits=limits, estimate=estimate
             )
-
-    def _sent(self) -> object:
-        return [without_message_ids(self._prompt()), self.settings]
 
     async def _attempt(self) -> Any:
         emits_events = self._emits_events()
@@ -151,24 +180,12 @@ class ModelCall:
         return None
 
     def _spend(self, answer: AIMessage) -> None:
-        name = answer.response_metadata.get("model_name")
-        tokens = answer.usage_metadata["total_tokens"] if answer.usage_metadata else 0
-        if not tokens:
-            content = [answer.content, answer.tool_calls]
-            sent, answered = agent_steps.estimate_usage(name, self._sent(), content)
-            tokens = sent + answered
-            usage = {"input_tokens": sent, "output_tokens": answered, "total_tokens": tokens}
-            answer = answer.model_copy(update={"usage_metadata": usage})
+        answer, tokens, name = self.usage_of(answer)
         note_answer(name, str(answer.text), [call["name"] for call in answer.tool_calls], tokens)
-        self.caller.options.spend(answer, tokens)
+        self.caller.options.spend(answer, tokens, name)
 
     def _emits_events(self) -> bool:
         return self.caller.options.events and self._is_user_facing()
-
-    def _prompt(self) -> list[BaseMessage]:
-        # `convert_to_messages` accepts messages, dictionaries and the output of a prompt template.
-        is_text = isinstance(self.messages, str)
-        return convert_to_messages([self.messages] if is_text else self.messages)
 
     async def _ask(self) -> Any:
         # Call the base class, since the model's own method has already prepared the arguments.

@@ -38,6 +38,7 @@ from coordq.integrations.langchain.graph_run import (
     without_message_ids,
 )
 from coordq.integrations.langchain.guardrails import final_text, has_guardrail
+from coordq.integrations.langchain.in_listener import listener_runs
 from coordq.integrations.langchain.models import emit_results
 from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
@@ -143,8 +144,10 @@ class _Runner:
     async def run(self) -> Any:
         task_ctx = find_task_context()
         if task_ctx is None:
-            agent_steps.warn_if_in_listener(self.agent.get_name())
-            return await self._invoke(self.agent)
+            with listener_runs.start(self.agent.get_name(), self.options) as run:
+                if run is not None:
+                    hooks.install()
+                return await self._invoke(self.agent)
         if self.is_blocking and is_on_handler_loop(task_ctx):
             raise unsupported("run_agent in async code", "Await arun_agent")
         hooks.install()

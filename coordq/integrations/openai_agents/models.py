@@ -20,11 +20,19 @@ from coordq.integrations.agent_core import agent_steps, finish_reasons, provider
 from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.bridge import LoopContext
+from coordq.integrations.agent_core.listener_calls import ListenerRun, counted_stream, listener_call
 from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
 from coordq.integrations.openai_agents.chat_completions import ChatEnding
-from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
+from coordq.integrations.openai_agents.run import (
+    SdkRun,
+    current_run,
+    in_run_sync,
+    listener_runs,
+    tracing_to,
+)
 from coordq.work.journal.summary import StepSummary
 from coordq.work.replay.errors.final_errors import mark_final
+from coordq.work.replay.steps.steps import set_temporarily
 
 _ORIGINAL: Final = "_coordq_original"
 _FROM_DEFAULT_PROVIDER: Final = "_coordq_from_default_provider"
@@ -85,9 +93,33 @@ class DurableProvider(agents.ModelProvider):
 
 
 def _stream_response(model: agents.Model, *args: Any, **request: Any) -> Any:
-    if current_run.get() is None:
-        return model.stream_response(*args, **request)
-    return _events_of_step(model, dict(zip(_POSITIONAL, args, strict=False)) | request)
+    keywords = dict(zip(_POSITIONAL, args, strict=False)) | request
+    if current_run.get() is not None:
+        return _events_of_step(model, keywords)
+    events = model.stream_response(*args, **request)
+    run = listener_runs.current()
+    return events if run is None else _events_in_listener(run, model, keywords, events)
+
+
+async def _events_in_listener(
+    run: ListenerRun, model: agents.Model, request: dict[str, Any], events: Any
+) -> AsyncIterator[Any]:
+    async with listener_call(run, partial(_estimate, request)) as call, aclosing(events):
+        async for event in counted_stream(events):
+            if event.type == "response.completed":
+                call.spend(*_usage_of(model, request, _as_response(event.response, [])))
+                await call.end()  # The SDK may start tools before it closes the stream.
+            yield event
+
+
+async def _response_in_listener(
+    run: ListenerRun, model: agents.Model, request: dict[str, Any]
+) -> agents.ModelResponse:
+    async with listener_call(run, partial(_estimate, request)) as call:
+        with set_temporarily(agent_steps.in_model_call, value=True):
+            response = await model.get_response(**request)
+        call.spend(*_usage_of(model, request, response))
+    return response
 
 
 async def _events_of_step(model: agents.Model, request: dict[str, Any]) -> AsyncIterator[Any]:
@@ -152,6 +184,8 @@ def _event(numbers: Iterator[int], kind: str, **fields: Any) -> Any:
 async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResponse:
     run = current_run.get()
     if run is None:
+        if in_listener := listener_runs.current():
+            return await _response_in_listener(in_listener, model, request)
         return await model.get_response(**request)
     limits = run.options.limits
     if limits and request["model_settings"].timeout:
@@ -284,17 +318,24 @@ def _text_of(response: agents.ModelResponse) -> str:
 def _spend(
     run: SdkRun, model: agents.Model, request: dict[str, Any], response: agents.ModelResponse
 ) -> None:
+    response, tokens, name = _usage_of(model, request, response)
+    tools = [item.name for item in response.output if item.type == "function_call"]
+    note_answer(None, _text_of(response), tools, tokens)
+    run.options.spend(response, tokens, name)
+
+
+def _usage_of(
+    model: agents.Model, request: dict[str, Any], response: agents.ModelResponse
+) -> tuple[agents.ModelResponse, int, object]:
+    """Returns the response with its usage, which may be estimated, its tokens and its model."""
+    name = getattr(model, "model", None)
     if not response.usage.total_tokens:
-        name = getattr(model, "model", None)
         sent, answered = agent_steps.estimate_usage(name, _sent(request), response.output)
         response = copy.copy(response)
         response.usage = agents.Usage(
             requests=1, input_tokens=sent, output_tokens=answered, total_tokens=sent + answered
         )
-    tokens = response.usage.total_tokens
-    tools = [item.name for item in response.output if item.type == "function_call"]
-    note_answer(None, _text_of(response), tools, tokens)
-    run.options.spend(response, tokens)
+    return response, response.usage.total_tokens, name
 
 
 async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:
@@ -315,6 +356,10 @@ async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.Mo
                 final = event.response
     if final is None:
         raise agents.ModelBehaviorError("The model's stream ended before its answer was complete.")
+    return _as_response(final, items)
+
+
+def _as_response(final: Response, items: list[Any]) -> agents.ModelResponse:
     usage = final.usage.to_dict(warnings=False) if final.usage else {}
     response = agents.ModelResponse([], deserialize_usage({**usage, "requests": 1}), final.id)
     response.output = final.output or items  # Some providers omit the items from the final event.

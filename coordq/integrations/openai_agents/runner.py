@@ -22,7 +22,13 @@ from coordq.integrations.agent_core.bridge import find_awaitable_context
 from coordq.integrations.agent_core.run_names import start_run
 from coordq.integrations.openai_agents.arguments import may_be_invalid, missing_arguments
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model, emit_results
-from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
+from coordq.integrations.openai_agents.run import (
+    SdkRun,
+    current_run,
+    in_run_sync,
+    listener_runs,
+    tracing_to,
+)
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import (
     add_step_to_handoff,
@@ -62,7 +68,7 @@ class DurableAgent(agents.Agent[TContext]):
     @property
     def model(self) -> Any:
         model = vars(self)["model"]
-        return durable_model(model) if current_run.get() else model
+        return durable_model(model) if current_run.get() or listener_runs.current() else model
 
     @model.setter
     def model(self, model: Any) -> None:
@@ -162,7 +168,7 @@ class DurableRunner:
     ) -> agents.RunResult:
         """Runs an agent to its end, and waits for the approvals that its tools need.
 
-        Outside a task it only calls `agents.Runner.run`.
+        Outside a task it only calls `agents.Runner.run`. In a listener, budgets and limits apply.
 
         Args:
             run_id: Tells parallel runs of one agent apart if their inputs are equal, or change in a
@@ -176,8 +182,9 @@ class DurableRunner:
         """
         ctx = find_awaitable_context()
         if ctx is None:
-            agent_steps.warn_if_in_listener(starting_agent.name)
-            return await agents.Runner.run(starting_agent, input, **options)
+            with listener_runs.start(starting_agent.name, self._options) as in_listener:
+                options = _counting_options(options) if in_listener else options
+                return await agents.Runner.run(starting_agent, input, **options)
         starting = self._start_run(ctx, starting_agent, input, run_id, options)
         async with starting as (run, durable_options):
             given: Any = input
@@ -207,8 +214,9 @@ class DurableRunner:
         """
         ctx = find_awaitable_context()
         if ctx is None:
-            agent_steps.warn_if_in_listener(starting_agent.name)
-            return agents.Runner.run_streamed(starting_agent, input, **options)
+            with listener_runs.start(starting_agent.name, self._options) as in_listener:
+                options = _counting_options(options) if in_listener else options
+                return agents.Runner.run_streamed(starting_agent, input, **options)
 
         async def events() -> AsyncIterator[agents.StreamEvent]:
             starting = self._start_run(ctx, starting_agent, input, run_id, options)
@@ -387,6 +395,14 @@ def _translating_errors(run: SdkRun) -> Iterator[None]:
 
 def _as_config(config: agents.RunConfig | dict[str, Any]) -> agents.RunConfig:
     return agents.RunConfig(**config) if isinstance(config, dict) else config
+
+
+def _counting_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the runner options for a listener, which also count models that are given by name."""
+    config = _as_config(options.get("run_config") or {})
+    provider = DurableProvider(config.model_provider)
+    config = replace(config, model=durable_model(config.model), model_provider=provider)
+    return options | {"run_config": config}
 
 
 def _durable_options(options: dict[str, Any]) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from coordq.errors import InvalidInput
 from coordq.integrations.agent_core import agent_steps, finish_reasons, provider_errors
 from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.bridge import find_awaitable_context
+from coordq.integrations.agent_core.listener_calls import ListenerCall, ListenerRun, ListenerRuns
 from coordq.integrations.agent_core.run_names import start_run
 from coordq.integrations.agent_core.step_summaries import note_answer, tool_summary, with_summary
 from coordq.integrations.agent_core.tool_objects import ToolState
@@ -68,13 +69,17 @@ _tool_call: Final = ContextVar("coordq_tool_call", default="")
 
 The prefix is set only while a tool with `durable=False` is running.
 """
+_listener_runs: Final = ListenerRuns("pydantic_ai")
+_listener_call: Final = ContextVar[ListenerCall | None]("coordq_listener_call", default=None)
+"""The model request that is running, if it belongs to a listener."""
 _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
 
 
 class CoordqDurability(CapabilityBase):
     """A capability that runs an agent's model calls, tools and output functions as steps.
 
-    Outside a task it does nothing. The agent needs a `name`.
+    In a plain listener only budgets and limits apply, and outside handlers it does nothing. The
+    agent needs a `name`.
 
     Args:
         limits: Each model call waits until these limits have room for its estimated tokens.
@@ -180,8 +185,8 @@ class CoordqDurability(CapabilityBase):
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
         """Runs the agent with a new `_AgentSteps`, which numbers this agent run's step keys."""
         if not self.in_durable_context:
-            agent_steps.warn_if_in_listener(self.name)
-            return await super().wrap_run(ctx, handler=handler)
+            with _listener_runs.start(self.name, self._options):
+                return await super().wrap_run(ctx, handler=handler)
         steps = _AgentSteps()
         # The outer agent may repeat this agent's text in an answer that is then rejected.
         is_hidden = steps.holds_text = self._options.emit is None and _current_steps().holds_text
@@ -209,6 +214,8 @@ class CoordqDurability(CapabilityBase):
         rather than in the model call's step. For a streamed answer, that step runs in another
         asyncio task, and so cannot mark this span.
         """
+        if run := _listener_runs.current():
+            return await self._request_in_listener(run, ctx, request)
         if self._streams and self.in_durable_context:
             _refuse_judged_stream(ctx, request["request_context"].model)
             _current_steps().holds_text |= self._options.emit is None and checks_text(ctx)
@@ -221,6 +228,46 @@ class CoordqDurability(CapabilityBase):
         finally:
             for has_run in calls[before:]:
                 durable.record_durable_unit(executed=has_run)
+
+    async def _request_in_listener(
+        self, run: ListenerRun, ctx: ai.RunContext[Any], request: dict[str, Any]
+    ) -> Any:
+        """Runs a request. The three hooks below count each of its attempts, such as a fallback."""
+        call = ListenerCall(run)
+        try:
+            with (
+                set_temporarily(_listener_call, call),
+                set_temporarily(agent_steps.in_model_call, value=True),
+            ):
+                return await super().wrap_model_request(ctx, **request)
+        finally:
+            await call.end()
+
+    async def prepare_model_request(self, ctx: ai.RunContext[Any], request_context: Any) -> Any:
+        if call := _listener_call.get():
+            await call.end()  # A hook may have given up the previous attempt.
+            await call.begin(partial(_estimate, request_context))
+        return await super().prepare_model_request(ctx, request_context)
+
+    async def after_model_request(
+        self, ctx: ai.RunContext[Any], *, request_context: Any, response: ai.ModelResponse
+    ) -> ai.ModelResponse:
+        if call := _listener_call.get():
+            counted = _with_usage(response, request_context)
+            call.spend(counted, counted.usage.total_tokens, response.model_name)
+            await call.end()
+        return await super().after_model_request(
+            ctx, request_context=request_context, response=response
+        )
+
+    async def on_model_request_error(
+        self, ctx: ai.RunContext[Any], *, request_context: Any, error: Exception
+    ) -> ai.ModelResponse:
+        if call := _listener_call.get():
+            await call.end(error)
+        return await super().on_model_request_error(
+            ctx, request_context=request_context, error=error
+        )
 
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         """Runs a tool.
@@ -343,15 +390,11 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         return super().bind(replace(operation, handler=handler, cache_identity=self))
 
     def _spend(self, response: ai.ModelResponse, request: Any) -> None:
-        if request and not response.usage.total_tokens:
-            model = response.model_name
-            sent, answered = agent_steps.estimate_usage(model, _sent(request), response.parts)
-            usage = ai.RequestUsage(input_tokens=sent, output_tokens=answered)
-            response = replace(response, usage=usage)
+        response = _with_usage(response, request) if request else response
         tokens = response.usage.total_tokens
         tools = [call.tool_name for call in response.tool_calls]
         note_answer(response.model_name, response.text or "", tools, tokens)
-        self._options.spend(response, tokens)
+        self._options.spend(response, tokens, response.model_name)
 
     def project(self, params: Any) -> tuple[object, ...]:
         """Returns the values that Pydantic AI passes to `execute` as `cache_key`.
@@ -398,8 +441,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         operation.summary = _summary_of(label, run)
         if is_model_request and self._options.limits:
             operation.limits = self._options.limits
-            max_tokens = (params.model_settings or {}).get("max_tokens")
-            operation.estimate = agent_steps.estimate_tokens(_sent(params), max_tokens)
+            operation.estimate = _estimate(params)
         if self._event_handler is not None and (event or is_model_request):
             return await _run_with_event_handler(ctx, key, operation, run.deps, self._event_handler)
         return await _current_steps().run(ctx, key, operation)
@@ -533,6 +575,19 @@ def _summary_of(label: str, run: ai.RunContext[Any]) -> StepSummary | None:
         return StepSummary("model", run.model.model_name)
     # The operations of other capabilities are the application's own steps.
     return None if label.startswith("capability__") else RECORD
+
+
+def _estimate(request: Any) -> int:
+    max_tokens = (request.model_settings or {}).get("max_tokens")
+    return agent_steps.estimate_tokens(_sent(request), max_tokens)
+
+
+def _with_usage(response: ai.ModelResponse, request: Any) -> ai.ModelResponse:
+    """Returns the response, with an estimated usage if the provider has reported none."""
+    if response.usage.total_tokens:
+        return response
+    sent, answered = agent_steps.estimate_usage(response.model_name, _sent(request), response.parts)
+    return replace(response, usage=ai.RequestUsage(input_tokens=sent, output_tokens=answered))
 
 
 def _sent(request: Any) -> object:

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.05
 SKIPS_MAX: Final = 20
 """How many sleeps and delays are skipped. Without a limit, a loop could pay for calls forever."""
+LISTENERS_MAX_S: Final = 120.0
+"""How long listeners may work while no task changes. They may be waiting for a task."""
 STALLED_AFTER_S: Final = 15.0
 """How long the driver waits while no task runs, as when no loaded agent can run a child task."""
 EXIT_S: Final = 1.0
@@ -193,6 +195,7 @@ class _Driver:
         # Start with None, since {} would equal a list that has just missed the only task.
         versions: dict[str, int] | None = None
         changed_at = clock.monotonic()
+        waits_for_listeners = False
         while (event := self._receive(channel, POLL_S)) in ([], ["again"]):
             if event:
                 if self._reason_not_to_replay():
@@ -205,10 +208,17 @@ class _Driver:
             previous, versions = versions, {task.id: task.version for task in tasks}
             if versions != previous or TaskState.RUNNING in states:
                 changed_at = clock.monotonic()
+                waits_for_listeners = False
             elif all(state.ended for state in states):
                 return ""
+            elif waits_for_listeners and self._are_listeners_busy(changed_at):
+                continue
             elif TaskState.READY not in states or clock.monotonic() - changed_at > STALLED_AFTER_S:
                 reason = self._end_a_wait([task for task in tasks if not task.state.ended])
+                # A listener may yet send what the tasks wait for.
+                waits_for_listeners = bool(reason) and self._are_listeners_busy(changed_at)
+                if waits_for_listeners:
+                    continue
                 # A short delay may have ended by itself meanwhile.
                 if reason and versions == {task.id: task.version for task in self._tasks()}:
                     return reason
@@ -219,6 +229,12 @@ class _Driver:
         steps = [step for task in running for step in self._client.tasks.steps(task.id)]
         errors = [f"{one['type']}: {one['message']}" for step in steps for one in step.errors]
         return " ".join([event[1], *errors[-1:]])
+
+    def _are_listeners_busy(self, since: float) -> bool:
+        """Returns whether deliveries are open, unless that has lasted too long."""
+        if clock.monotonic() - since > LISTENERS_MAX_S:
+            return False
+        return any(group.lag and group.consumers for group in self._client.bus.groups())
 
     def _end_a_wait(self, waiting: list[Task]) -> str:
         """Answers an approval, sends a signal or skips a sleep. Returns why not, if it cannot."""

@@ -41,6 +41,7 @@ from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.message_origin import origin_of, reject_reserved, sending_method
 from coordq.work.handlers.sending import is_in_transaction
+from coordq.work.jobs.spending import MODEL_NAME_MAX, Amount, OnSpend, RunSpending
 from coordq.work.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.replay.context_protocols import (
     ClientProvider,
@@ -136,6 +137,7 @@ class Context[ClientT = AsyncClient]:
         "_delivery",
         "_draining",
         "_handler",
+        "_listener_backend",
         "_main_task",
         "_main_thread",
         "_max_attempts",
@@ -146,6 +148,7 @@ class Context[ClientT = AsyncClient]:
         "_reporter",
         "_run",
         "_saved",
+        "_spending",
         "_tasks",
         "_tokens",
         "_unavailable",
@@ -170,7 +173,8 @@ class Context[ClientT = AsyncClient]:
         max_attempts: int = 0,
         handler: Handler | None = None,
         main_task: object = None,
-        on_spend: Callable[[Claim, float, float], None] | None = None,
+        on_spend: OnSpend | None = None,
+        listener_backend: ContextBackendProtocol | None = None,
         draining: Drain | None = None,
     ) -> None:
         self.agent = agent
@@ -182,6 +186,8 @@ class Context[ClientT = AsyncClient]:
         self._claim = claim
         self._reporter = reporter
         self._on_spend = on_spend
+        self._listener_backend = listener_backend
+        """For a listener, which has no steps, the backend of its paid calls."""
         self._draining = draining
         self._provider = client_provider
         self._asynchronous = asynchronous
@@ -202,6 +208,7 @@ class Context[ClientT = AsyncClient]:
         self.spent: float | None = None
         """The total that this run has reported with `spend`, or None if it reported nothing."""
         self._tokens = 0.0
+        self._spending: RunSpending | None = None
 
     def __repr__(self) -> str:
         claim = self._claim
@@ -415,8 +422,8 @@ class Context[ClientT = AsyncClient]:
         call = self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
         return self._must_be_awaited("blocked", call)
 
-    def spend(self, units: float, *, tokens: float | None = None) -> None:
-        """Reports units (tokens, cents) that were spent, for the task's budgets and quotas.
+    def spend(self, units: float, *, tokens: float | None = None, model: str = "") -> None:
+        """Reports units (tokens, cents) that were spent, for budgets, quotas and the job's bill.
 
         The call does not block. When the task or step ends, the reported total replaces its
         declared `cost`. The tasks of a batch share the units equally.
@@ -428,25 +435,37 @@ class Context[ClientT = AsyncClient]:
             units: The amount that budgets are charged, and that is shown as the cost.
             tokens: The amount that the quotas of limits are charged. Defaults to `units`. Pass it
                 if `units` is a price.
+            model: The model or service that was paid, for `job.cost(by=["model"])`.
 
         Raises:
-            InvalidInput: An amount is not valid (`invalid-limit`).
+            InvalidInput: An amount or the model's name is not valid (`invalid-limit`).
         """
+        if not isinstance(model, str) or len(model) > MODEL_NAME_MAX or not model.isprintable():
+            message = f"model={model!r:.80}: give a name of up to {MODEL_NAME_MAX} characters."
+            raise InvalidInput(message, code="invalid-limit", field="model")
+        tokens = units if tokens is None else tokens
+        self._spend(units, tokens, model, tokens)
+
+    def _spend(self, units: float, tokens: float, model: str | None, billed_tokens: float) -> None:
+        """Charges `units` to budgets and `tokens` to limits. With no `model`, skips the bill."""
         from coordq.work.limits.model import check_units
 
         units = check_units("spend", units)
-        tokens = units if tokens is None else check_units("tokens", tokens)
-        if self._tasks:
+        tokens = check_units("tokens", tokens)
+        if count := len(self._tasks):
             for task in self._tasks:
-                task.spend(units / len(self._tasks), tokens=tokens / len(self._tasks))
+                task._spend(units / count, tokens / count, model, billed_tokens / count)  # noqa: SLF001
             return
         with _SPENDING:
             self.spent = check_units("spend", (self.spent or 0.0) + units)
             self._tokens = check_units("tokens", self._tokens + tokens)
             if step := self._step:
                 step.scope.run.steps.note_spending(step, units, tokens)
-            if self._on_spend is not None and isinstance(self._claim, Claim):
-                self._on_spend(self._claim, self.spent, self._tokens)
+            self._spending = self._spending or RunSpending.of(self._claim, self.agent)
+            if model is not None:
+                self._spending.add(model, Amount(units, billed_tokens))
+            if self._on_spend is not None:
+                self._on_spend(self._claim, self.spent, self._tokens, self._spending)
         budget = self._claim.spec.budget
         if budget is not None and self._step is None and self.spent - units >= budget:
             warn_once(

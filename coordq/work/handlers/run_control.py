@@ -125,7 +125,16 @@ def resume(ctx: Context, claim: Claim, answer: WaitAnswer) -> bool:
     ctx._claim = claim
     ctx.spent = None  # Redis tracks spending per claim, so the new claim starts from zero.
     ctx._tokens = 0.0
+    ctx._spending = None
     return True
+
+
+def repeat_spending(ctx: Context, units: float, tokens: float) -> None:
+    """Charges what an isolated process has spent, in case that process could not reach Redis.
+
+    The bill is left to that process, since only it knows the models.
+    """
+    ctx._spend(units, tokens, None, 0)
 
 
 async def end_writes(ctx: Context, *, may_write: bool) -> None:

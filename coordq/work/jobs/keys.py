@@ -11,3 +11,18 @@ def job_members(root: str, job_id: str) -> str:
 def job_cancelled(root: str, job_id: str) -> str:
     """The expiring STRING that holds the reason for which a job was cancelled."""
     return f"{root}job-cancelled:{job_id}"
+
+
+def bill(root: str, name: str) -> str:
+    """The expiring HASH of the cost of a job, or of a tenant's hour. See lua/jobs/lib/bills.lua."""
+    return f"{root}bill:{name}"
+
+
+def bills(root: str, kind: str) -> str:
+    """The expiring ZSET of the bills of "jobs" or of "tenants", scored by their last change."""
+    return f"{root}bills:{kind}"
+
+
+def call_holder(root: str, holder: str) -> str:
+    """The expiring STRING that shows that a listener's model call is alive. Shard 0 only."""
+    return f"{root}call-holder:{holder}"

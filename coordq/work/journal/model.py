@@ -294,10 +294,12 @@ class WriteLabel(NamedTuple):
     total: float | None = None
     tokens: float = 0
     owners: tuple[str, ...] = ()
+    report: str = ""
 
     def __str__(self) -> str:
         total = "-" if self.total is None else repr(self.total)
-        return f"{self.serial} {self.previous} {total} {self.tokens} {','.join(self.owners)}"
+        label = f"{self.serial} {self.previous} {total} {self.tokens} {','.join(self.owners)}"
+        return f"{label} {self.report}" if self.report else label
 
 
 NOT_COUNTED: Final = WriteLabel()

@@ -71,7 +71,7 @@ def _no_engine() -> NoReturn:
 
 
 class _NoSpending(SpendingRecorder):
-    def report(self, claim: Claim, units: float, tokens: float, /) -> None:
+    def report(self, *_: object) -> None:
         """Ignores what a handler has spent."""
 
 

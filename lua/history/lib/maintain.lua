@@ -15,6 +15,7 @@ tasks/lib/spare_data. See history/lib/pages for the keys.
 --- @import HISTORY_KEY, ended_ms_at, measure_page, page_key from history/lib/pages
 --- @import parse_page_entry, read_history_settings, read_history_totals from history/lib/pages
 --- @import read_page from history/lib/pages
+--- @import bytes_of_bills, trim_bills from jobs/lib/bills
 
 local function close_page(page, totals, max_age_ms)
   local tasks, last_ms = measure_page(page)
@@ -68,9 +69,9 @@ local function delete_old_pages(totals, settings, available_bytes)
 end
 
 -- Starts a new history page if the current page is full or old, and trims the history. Returns the
--- number of deleted pages. If that is not 0, there may be more pages to delete.
+-- number of deleted pages or bills. If that is not 0, there may be more to delete.
 local function maintain_history()
-  local OPEN_MAX_MS = 3600000
+  local OPEN_MAX_MS, BILLS_MAX = 3600000, 100
   local settings = read_history_settings()
   local totals = read_history_totals()
   local page = read_page(HISTORY_KEY)
@@ -92,6 +93,13 @@ local function maintain_history()
   local keep_ms = string.format('%d', settings.max_age_ms + 60000)
   for _, suffix in ipairs({ '', ':pages', ':totals', ':revoked' }) do
     redis.call('PEXPIRE', HISTORY_KEY .. suffix, keep_ms)
+  end
+  -- The bills are far smaller than the history, so they give way last.
+  for _, kind in ipairs({ 'jobs', 'tenants' }) do
+    local bytes = bytes_of_bills(kind)
+    if deleted == 0 and bytes > 0 then
+      deleted = trim_bills(kind, settings, spare_bytes(bytes, used, maxmemory), BILLS_MAX)
+    end
   end
   return deleted
 end

@@ -4,18 +4,20 @@ journal/lib/writes: rejects a run's write if Redis has lost one of the run's ear
 A failover can lose the last writes of a run while its lease survives. Without this check, the run
 would continue and leave a hole in its journal or its output.
 
-A run sends one write at a time, with the label "<serial> <previous> <total> <tokens> <owners>":
+A run sends one write at a time, with a label that has these fields, separated by spaces:
   serial    the write's number within the run, starting at 1, or 0 for an unnumbered write
   previous  the serial of the last write that Redis has confirmed to the run, or 0
   total     what the run has spent so far, or "-" if the last write had the same totals
   tokens    the total that the task's limits are charged, unless `total` is "-"
   owners    the comma-separated IDs of the tasks on this shard whose budgets are charged
+  report    optional: the totals for the run's bills; see bill_run in jobs/lib/bills
 
 The field last_write of journal:<id> is "<fence> <serial>" of the last write that was stored.
 
 coordq/work/journal/model.py builds the fields of a write by position.
 ]]
 --- @import count_change from lib/count_change
+--- @import bill_run from jobs/lib/bills
 --- @import charge_spending from limits/lib/charge_spending
 --- @import update_budget from limits/lib/update_budget
 --- @import add_flag, format_record, load_record from tasks/lib/record
@@ -39,8 +41,8 @@ end
 -- `is_repeat` means that this write or a later one is already stored. `last_write` is optional; see
 -- last_write_of.
 local function read_write(member, label, last_write)
-  local serial, previous, total, tokens, owners =
-    string.match(label, '^(%d+) (%d+) (%S+) (%S+) (%S*)$')
+  local serial, previous, total, tokens, owners, report =
+    string.match(label, '^(%d+) (%d+) (%S+) (%S+) (%S*) ?(.*)$')
   local last, has_written = last_write_of(member, last_write)
   return {
     member = member,
@@ -48,6 +50,7 @@ local function read_write(member, label, last_write)
     total = tonumber(total),
     tokens = tonumber(tokens),
     owners = owners,
+    report = report,
     is_first_of_task = not has_written,
     follows_hole = last < tonumber(previous),
     is_repeat = serial ~= '0' and last >= tonumber(serial),
@@ -77,7 +80,10 @@ end
 -- lease. Returns {cap, spent} for each budget in `write.owners`.
 local function record_write_spending(write)
   local budgets = {}
-  if write.total then charge_spending(write.member, write.tokens) end
+  if write.total then
+    charge_spending(write.member, write.tokens)
+    bill_run(write.report)
+  end
   if write.owners ~= '' then
     for owner in string.gmatch(write.owners, '[^,]+') do
       budgets[#budgets + 1] = update_budget(owner, write.total and write.member or '', write.total)

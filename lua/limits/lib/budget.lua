@@ -9,6 +9,7 @@ HASH budget:<id> exists if the task has FLAG.HAS_BUDGET, and expires with the ta
   cap           the cap of the task's own budget, if it differs from OPTION.BUDGET
   spent         the total that the task and its descendants have charged to that budget
   <id>|<fence>  one run's share of `spent`
+  kept_until    until when messages that carry the budget keep the task's record, in milliseconds
 
 Runs report running totals, so a repeated or late report charges nothing.
 ]]

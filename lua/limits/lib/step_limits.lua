@@ -16,6 +16,9 @@ own ID for each attempt. Both end with the id of the task. A worker may crash wi
 them, so the timer DUE.STEP_CHECK deletes the tickets of ended tasks and the permits of ended
 claims.
 
+A listener's model call waits like a step with the fence 0. In place of a task's ID, it has a random
+ID of shard 0, and lives as long as its process renews the STRING call-holder:<id>.
+
 A step's permit is a permission to start, like a task's. It covers all limiters of the step, and
 counts as one of the permits of each concurrency limit for which the step has `needs_permit`.
 
@@ -77,6 +80,10 @@ local steps = { handlers = handlers }
 
 local function id_of(name)
   return string.sub(name, -LENGTH.ID)
+end
+
+local function is_live_listener(name)
+  return redis.call('EXISTS', key('call-holder:', id_of(name))) == 1
 end
 
 function steps.load(name)
@@ -416,6 +423,9 @@ function steps.start(request)
   if steps.load(request.permit) then return granted(request) end
   local refusal = find_refusal(request)
   if refusal then return refusal end
+  if request.fence == '0' then
+    redis.call('SET', key('call-holder:', id_of(request.ticket)), '', 'PX', 'JOBS.CALL_HOLDER_MS')
+  end
   local known = steps.load(request.ticket)
   -- A run that has lost its claim must not overwrite the wait that a later run has stored for the
   -- same step.
@@ -477,6 +487,7 @@ function steps.check(name)
   local step = steps.load(name)
   if not step then return end
   check_later(name, step)
+  if is_live_listener(name) then return end
   tell_task_shard(step.entries and 'check-ticket' or 'check-step-permit', name, step.fence)
 end
 
@@ -513,6 +524,7 @@ local function resume_now(task)
 end
 
 handlers['invite-step'] = function(ticket, fence)
+  if is_live_listener(ticket) then return end
   local task = load_record(id_of(ticket))
   if not task or has_ended(task) then return tell_shard_0('forget-step', ticket, fence) end
   if task.fence ~= fence then return end

@@ -1,12 +1,24 @@
 --[[
 limits/lib/update_budget: changes and reads the budget of a task and its descendants.
 ]]
+--- @import now from lib/clock
 --- @import budget_field, raise_total, set_budget_field from limits/lib/budget
+--- @import raise_run_total from limits/lib/run_totals
 --- @import format_record, load_record, option from tasks/lib/record
+--- @import on_task_keys from tasks/lib/task_keys
+
+-- Keeps a task's record, and so its budget, for at least `ms`; see tasks/lib/expiring_record.
+local function keep_budget(task, ms)
+  set_budget_field(task, 'kept_until', now + ms)
+  local left_ms = redis.call('PTTL', KEYS[1] .. 't:' .. task.id)
+  if left_ms < 0 or left_ms >= ms then return end
+  redis.call('PEXPIRE', KEYS[1] .. 't:' .. task.id, string.format('%d', ms))
+  on_task_keys(task.id, 'PEXPIRE', string.format('%d', ms))
+end
 
 -- Charges a run's spending to a task's budget; see limits/update_budget for the arguments and the
 -- reply. If `field` is "cap", sets the budget's cap to `units` instead.
-local function update_budget(id, field, units)
+local function update_budget(id, field, units, confirmed)
   local task = load_record(id)
   if not task or not option(task, OPTION.BUDGET) then return {} end
   if field ~= '' then
@@ -16,9 +28,13 @@ local function update_budget(id, field, units)
     local flags = task.flags
     if field == 'cap' then
       set_budget_field(task, 'cap', units)
+    elseif field == 'keep' then
+      keep_budget(task, units)
     else
-      local spent = budget_field(task, 'spent') or 0
-      set_budget_field(task, 'spent', spent + raise_total(task, field, units))
+      local listener_run = string.match(field, '^@(.*)')
+      local increase = listener_run and raise_run_total(listener_run, id, units, confirmed)
+        or raise_total(task, field, units)
+      set_budget_field(task, 'spent', (budget_field(task, 'spent') or 0) + increase)
     end
     if task.flags ~= flags then
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')

@@ -4,6 +4,7 @@ tasks/lib/expiring_record: stores an ended task's record for as long as its resu
 tasks/lib/retention decides whether anything still needs the record.
 ]]
 --- @import now from lib/clock
+--- @import budget_field from limits/lib/budget
 --- @import delete_arguments, has_spare_arguments from tasks/lib/delete_arguments
 --- @import extend_result from tasks/lib/extend_result
 --- @import list_spare_of_needed from tasks/lib/list_needed_data
@@ -20,6 +21,9 @@ local function result_ttl_ms(task, text)
   -- Keep a large result for at least a minute if a client is waiting. The client's notification
   -- lives that long, and contains only a reference to the result.
   if task.reply_to ~= '-' and string.find(text, '\n@%d') then least_s = 60 end
+  -- The listeners of messages that carry the task's budget may still spend from it.
+  local kept_until = has_flag(task, FLAG.HAS_BUDGET) and budget_field(task, 'kept_until')
+  if kept_until then least_s = math.max(least_s, math.ceil((kept_until - task.since) / 1000)) end
   local has_steps = has_flag(task, FLAG.HAS_JOURNAL)
     and redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_steps') == 1
   -- A deleted journal may have had steps, and deleting it must not shorten the result's life.

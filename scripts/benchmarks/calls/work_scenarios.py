@@ -21,12 +21,16 @@ from benchmarks.calls.scenarios import (
 from coordq.base.clock import redis_now_ms
 from coordq.engine import keys
 from coordq.engine.call import SMALL_PAGE, Call, make_room
+from coordq.engine.codes import JOBS
 from coordq.engine.data_loss import ClockStep, LossDetector
 from coordq.engine.tick import run_checks
 from coordq.errors import FlowFailed, QueueFull
 from coordq.interfaces.checks.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
+from coordq.work.jobs.bills import delete_bills_of_tenant
+from coordq.work.jobs.calls import BILLS_PAGE
+from coordq.work.jobs.spending import MODELS_MAX, Amount, RunSpending
 from coordq.work.journal import run_cache_calls as run_cache
 from coordq.work.limits import step_calls
 from coordq.work.process.redis_monitor import move_timers
@@ -36,7 +40,7 @@ from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
 from coordq.work.tasks.calls import heartbeat, held
-from coordq.work.tasks.calls.budgets import set_cap
+from coordq.work.tasks.calls.budgets import add_to_bills, set_cap
 from coordq.work.tasks.calls.code_versions import (
     add_deploy,
     list_code_versions,
@@ -202,7 +206,7 @@ async def durable_task(run: ScenarioRun) -> None:
 @durable.task
 async def cause_many(ctx: coordq.Context, amount: int) -> None:
     """Gives its job this many members, which no worker runs."""
-    items = [("other", {})] * amount
+    items: Any = [("other", {})] * amount
     await ctx.client.tasks.enqueue_many(items, queue=ctx.queue)
 
 
@@ -504,6 +508,20 @@ async def overviews(run: ScenarioRun) -> None:
         await run.client.tasks.count(state=state, name="missing")
     _ = [event async for event in run.client.events()]
     await run.client.agents.stats()
+
+
+@scenario
+async def job_costs(run: ScenarioRun) -> None:
+    """Bills with the most groups, from runs with the most models."""
+    totals = {f"model-{number}": Amount(1, 1) for number in range(MODELS_MAX)}
+    for tenant in range(BILLS_PAGE):
+        job = coordq.new_id()
+        for task in range(JOBS.COST_GROUPS_MAX // MODELS_MAX):
+            spending = RunSpending(job, f"{run.name}-{tenant}", run.name, f"task-{task}")
+            await run.call(add_to_bills(0, spending.report(totals)))
+    await run.client.jobs.cost(by=["model"])
+    for tenant in range(BILLS_PAGE):
+        await delete_bills_of_tenant(run.client.engine, f"{run.name}-{tenant}")
 
 
 @scenario

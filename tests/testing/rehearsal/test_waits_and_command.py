@@ -206,3 +206,25 @@ def test_wrong_input_is_rejected_before_anything_runs() -> None:
     assert "count" in rehearse("app.py", "main", {"count": "many"}).unfinished
     with pytest.raises(InvalidInput, match="missing_package"):
         rehearse("broken.py", "main")
+
+
+def test_it_waits_for_a_listener_that_is_at_work() -> None:
+    """The listener continues only once the rehearsal has found no way to end the wait."""
+    source = """
+    import asyncio, os
+
+    @agent.on("orders")
+    async def clerk(ctx: coordq.Context, body: str):
+        while not os.path.exists("asked"):
+            await asyncio.sleep(0.01)
+        await ctx.client.tasks.approve(body, value="done")
+
+    @agent.task
+    def main(ctx: coordq.SyncContext):
+        ctx.publish("orders", ctx.task_id)
+        return ctx.wait_approval("order").value
+    """
+
+    report = rehearse_source(source, approve=lambda _: Path("asked").touch())
+
+    assert (report.unfinished, report.result) == ("", "done")

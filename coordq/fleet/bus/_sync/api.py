@@ -25,6 +25,7 @@ from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message, s
 from coordq.fleet.bus import publishing, request_reply, topology_check
 from coordq.fleet.bus._sync import operations
 from coordq.fleet.bus._sync.operations import publish_messages
+from coordq.fleet.bus._sync.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.calls import queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, explicit_settings
 from coordq.fleet.bus.calls.publish import Reply
@@ -173,6 +174,7 @@ class BusAPI(APIBase):
             return PublishResult(envelope.get("id") or new_id(), receivers=1)
         if topology_check.needs_topology_check(topic, envelope):
             envelope = self._check_topology(topology_check.allowed, topic, envelope)
+        pass_on_budgets(self._engine)
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, self._with_origin(envelope))
             add_to_span([message])
@@ -208,6 +210,7 @@ class BusAPI(APIBase):
             items = call.new(items)
         if topology_check.any_needs_check(items, envelope):
             items = self._check_topology(topology_check.all_allowed, items, envelope)
+        pass_on_budgets(self._engine)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, self._with_origin(envelope))
             add_to_span(messages)
@@ -448,6 +451,7 @@ class BusAPI(APIBase):
         policy = publishing.overflow_policy(on_full, timeout)
         request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = self._topology() if request.sender else None
+        pass_on_budgets(self._engine)
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:
             decision = self._routing.route(text, among=send.among)

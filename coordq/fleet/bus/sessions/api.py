@@ -41,6 +41,7 @@ from coordq.fleet.bus.channel import mailbox
 from coordq.fleet.bus.model import dump, encode_message
 from coordq.fleet.bus.operations import add_session_mailbox, publish_messages
 from coordq.fleet.bus.request_reply import ReplyCollector
+from coordq.fleet.bus.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.sessions import arguments, calls
 from coordq.fleet.bus.sessions.arguments import (
     Participants,
@@ -144,6 +145,7 @@ class AsyncSession(AsyncAPIBase):
             header["reply_to"] = reply_address(shard, message_id)
         to = [check_name("agent", name) for name in to]
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
+        await pass_on_budgets(self._engine)
         with tracing.sending("say", f"~{self.id}") as add_to_span:
             message = encode_message(f"~{self.id}", body, id=message_id, **header)
             content = (kind, to, message.body)

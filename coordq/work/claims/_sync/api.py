@@ -33,10 +33,12 @@ from coordq.work.claims.model import (
     make_claimant,
 )
 from coordq.work.flows._sync.large_results import store_result
+from coordq.work.jobs.spending import Amount, RunSpending
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
+from coordq.work.tasks.calls.budgets import add_to_bills
 from coordq.work.tasks.calls.claim import as_task_claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
@@ -366,6 +368,11 @@ class ClaimedTask(APIBase):
     def _commit(self, outcome: TaskOutcome) -> bool:
         """Stores an outcome. Returns False if the claim already had one."""
         shard = shard_of(outcome.id)
+        if outcome.units:
+            # Any process with the token may repeat this call, so the claim identifies the run.
+            run = replace(RunSpending.of(self._claim, self.me), id=self._claim.key)
+            report = run.report({"": Amount(outcome.units, outcome.units)})
+            self._engine.run(add_to_bills(shard, report))
         reply = self._engine.run(finish(shard, [outcome]))
         (status,) = reply.statuses
         if status == "stale":

@@ -3,17 +3,22 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Self
 
 from coordq.base.ids import Id, shard_of
-from coordq.base.names import check_is_text
+from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.jobs import calls
 from coordq.work.jobs import keys as job_keys
+from coordq.work.jobs._sync import bills
 from coordq.work.jobs._sync.members import read_status
+from coordq.work.jobs.cost import Bill, CostField, check_fields
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
@@ -21,6 +26,7 @@ from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.model import read_task
+from coordq.work.tasks.options.values import to_unix_ms
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 
 if TYPE_CHECKING:
@@ -61,6 +67,16 @@ class Job:
             operations.continue_cancellation(engine, shard)
             flush_outboxes(engine, shard)
 
+    def cost(self, *, by: Sequence[CostField] = ()) -> Bill:
+        """Returns what the job's tasks and listeners have spent so far, in all their attempts.
+
+        The bill outlives their results, for as long as the history reaches.
+
+        Args:
+            by: How to group the cost: any of "agent", "task", "model" and "tenant".
+        """
+        return bills.cost_of_job(self._engine, self.id, check_fields(by))
+
     def __repr__(self) -> str:
         return f"Job({self.id!r})"
 
@@ -98,6 +114,31 @@ class JobsAPI(APIBase):
             id=task_id,
         )
 
+    def cost(
+        self,
+        *,
+        tenant: str | None = None,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+        by: Sequence[CostField] = (),
+    ) -> Bill:
+        """Returns what tasks and listeners have spent in a period.
+
+        Spending is summed for each hour, and an hour counts if it begins in the period. The sums
+        are kept for 62 days, or for the history's `max_age` if that is longer.
+
+        Args:
+            tenant: Count only this tenant. By default, all work counts.
+            since: The start, as an aware datetime or in seconds since 1970.
+            until: The end, which is not included.
+            by: How to group the cost: any of "tenant", "agent", "task" and "model".
+        """
+        tenant = None if tenant is None else check_name("tenant", tenant)
+        since_ms = 0 if since is None else to_unix_ms(since, "since")
+        until_ms = math.inf if until is None else to_unix_ms(until, "until")
+        fields = check_fields(by)
+        return bills.cost_of_period(self._engine, tenant, since_ms, until_ms, fields)
+
     def _handle(self, job_id: str) -> Job:
         return Job(self._client, job_id)
 
@@ -106,6 +147,6 @@ class JobsAPI(APIBase):
         for shard in range(self._shards):
             root = keys.root(self._namespace, shard)
             known_by = keys.flow(root, job_id), job_keys.job_members(root, job_id)
-            if self._engine.execute(shard, "EXISTS", *known_by):
+            if self._engine.execute(shard, "EXISTS", *known_by, job_keys.bill(root, job_id)):
                 return True
         return False

@@ -22,9 +22,12 @@ class Budget(JSONFields):
     spent: float
 
 
-def check_budget(budget: Budget, what: str) -> None:
-    """Raises BudgetExceeded if the budget is used up. `what` names the work about to start."""
-    if budget.spent >= budget.cap:
+def check_budget(budget: Budget, what: str, *, without: float = 0) -> None:
+    """Raises BudgetExceeded if the budget is used up, even `without` some of the spent units.
+
+    `what` names the work about to start.
+    """
+    if budget.spent - without >= budget.cap:
         raise BudgetExceeded(
             f"{what} did not start: task {budget.task_id} and its descendants have spent "
             f"{budget.spent:,.15g} of their budget of {budget.cap:,.15g} units. To continue, "
@@ -35,12 +38,19 @@ def check_budget(budget: Budget, what: str) -> None:
         )
 
 
-def spend(claim_key: str, total: float) -> Call[bool]:
-    """Records a run's total spending so far against its task's limits."""
-    return Call("limits/spend", shard_of(claim_key), (claim_key, total), bool)
+def spend(claim_key: str, total: float, report: str = "") -> Call[bool]:
+    """Records a run's total spending so far against its task's limits, and in its bills."""
+    return Call("limits/spend", shard_of(claim_key), (claim_key, total, report), bool)
 
 
-def update_budget(task_id: str, field: str = "", units: float = 0) -> Call[Budget | None]:
+def add_to_bills(shard: int, report: str) -> Call[bool]:
+    """Records a run's total spending so far only in its bills. See `RunSpending.report`."""
+    return Call("limits/spend", shard, ("", 0, report), bool)
+
+
+def update_budget(
+    task_id: str, field: str = "", units: float = 0, confirmed: float = 0
+) -> Call[Budget | None]:
     """Reads a task's budget, optionally recording a run's spending first.
 
     The reply is None if the task has no budget.
@@ -49,9 +59,15 @@ def update_budget(task_id: str, field: str = "", units: float = 0) -> Call[Budge
         task_id: The task that owns the budget.
         field: The claim key of the run whose spending to record.
         units: The run's total spending so far.
+        confirmed: For a listener's run, the total that Redis has confirmed.
     """
-    args = (task_id, field, units)
+    args = (task_id, field, units, confirmed)
     return Call("limits/update_budget", shard_of(task_id), args, partial(_read_budget, task_id))
+
+
+def keep_budget(task_id: str, seconds: int) -> Call[Budget | None]:
+    """Keeps a task's budget, and so its record, for at least this long."""
+    return update_budget(task_id, "keep", 1000 * seconds)
 
 
 def set_cap(task_id: str, cap: float) -> Call[Budget | None]:

@@ -36,6 +36,7 @@ from coordq.errors import (
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync.operations import add_session_mailbox, publish_messages
+from coordq.fleet.bus._sync.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.calls.publish import Reply, read_replies, reply_address
 from coordq.fleet.bus.channel import mailbox
 from coordq.fleet.bus.model import dump, encode_message
@@ -143,6 +144,7 @@ class Session(APIBase):
             header["reply_to"] = reply_address(shard, message_id)
         to = [check_name("agent", name) for name in to]
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
+        pass_on_budgets(self._engine)
         with tracing.sending("say", f"~{self.id}") as add_to_span:
             message = encode_message(f"~{self.id}", body, id=message_id, **header)
             content = (kind, to, message.body)

@@ -24,6 +24,7 @@ from coordq.base.ids import child_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.codes import JOBS
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import (
     BlobStoreUnavailable,
@@ -38,6 +39,7 @@ from coordq.errors import (
     TaskNotFound,
 )
 from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.jobs.keys import call_holder
 from coordq.work.journal import calls as journal
 from coordq.work.journal.model import Entry, WriteLabel, WritesLost
 from coordq.work.journal.output.calls import ChunkWrite
@@ -73,7 +75,7 @@ from coordq.work.worker.child.running.stop_reasons import LOST, SUSPENDED, WRITE
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledNode, Edge
-    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.calls.claim import Claim, ClaimLike
     from coordq.work.worker.child.backend.step_permits import StepPermits
     from coordq.work.worker.child.running.executor import Executor
 
@@ -109,6 +111,7 @@ class ContextBackend:
         self.note_journal_read: Callable[[], None] = lambda: executor.on_journal_read()  # noqa: PLW0108 - it is set later
         self.extend_timeout = executor.timeouts.extend
         self.seconds_left = executor.timeouts.seconds_left
+        self.is_running = executor.is_running
         self.may_cache = executor.may_cache
         self.wait_in_cache = executor.wait_in_cache
         self.run_in_thread = executor.threads.call
@@ -403,9 +406,14 @@ class ContextBackend:
         """Returns the original JSON for a value returned by `store_blob`."""
         return await _retry_outages(blobs.load, self._engine, text)
 
-    async def check_budget(self, claim: Claim, what: str, /) -> None:
-        """Raises BudgetExceeded if a budget of the task is used up."""
+    async def check_budget(self, claim: ClaimLike, what: str, /) -> None:
+        """Raises BudgetExceeded if a budget of the task or message is used up."""
         await _retry_outages(self.spending.check, claim, what)
+
+    async def renew_holder(self, holder: str, /) -> None:
+        """Tells Redis that a listener's model call still needs its permit or its place in line."""
+        key = call_holder(keys.root(self._engine.namespace, shard_of(holder)), holder)
+        await self._engine.execute(shard_of(holder), "PEXPIRE", key, JOBS.CALL_HOLDER_MS)
 
     def stop(self, claim: Claim, reason: str, /) -> None:
         """Stops the claim's run in the same way as a cancellation."""

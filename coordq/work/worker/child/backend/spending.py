@@ -2,7 +2,8 @@
 
 A run reports its cumulative total, and Redis adds only the increase, so sending a total is
 idempotent. The total is sent with the run's next write, shortly after the report if no write
-follows, and with the outcome.
+follows, and with the outcome. The same calls add it to the bills of its job and tenant. A listener
+makes no writes, and counts against the budgets of its message's sender.
 
 A budget's *owner* is the task that was enqueued with `budget=`. A run counts against its own budget
 and against the budgets that it has inherited, which may be on other shards.
@@ -25,10 +26,11 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisUnreachable, TaskNotFound
 from coordq.work.journal.model import WriteLabel
 from coordq.work.replay.errors.final_errors import mark_final
-from coordq.work.tasks.calls.budgets import Budget, check_budget, spend, update_budget
+from coordq.work.tasks.calls.budgets import Budget, add_to_bills, check_budget, spend, update_budget
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.jobs.spending import ByModel, RunSpending
+    from coordq.work.tasks.calls.claim import Claim, ClaimLike
 
 DELAY_S: Final = 0.02
 """How long a spending report is delayed, so that it can be sent with the step's result."""
@@ -41,13 +43,18 @@ class _Total(NamedTuple):
 
     units: float
     tokens: float
+    by_model: ByModel
+    run: RunSpending
+
+    def report(self) -> str:
+        return self.run.report(self.by_model)
 
 
 @dataclass(slots=True)
 class _Account:
     """The spending of one run. The totals are None until the run first reports spending."""
 
-    claim: Claim
+    claim: ClaimLike
     total: _Total | None = None
     recorded: _Total | None = None
     """The total that Redis has confirmed."""
@@ -64,6 +71,10 @@ class _Account:
 
     The key is the ID of the budget's owner: the task that was enqueued with `budget=`.
     """
+
+    def confirm(self, total: _Total) -> None:
+        self.recorded = total
+        total.run.confirmed = total.by_model
 
     def note(self, budgets: Iterable[Budget | None]) -> None:
         for budget in filter(None, budgets):
@@ -93,10 +104,10 @@ class SpendingRecorder:
         self._is_sending = False
         """Whether `_send_all` runs or is about to. It ends when every total is recorded."""
 
-    def report(self, claim: Claim, units: float, tokens: float) -> None:
+    def report(self, claim: ClaimLike, units: float, tokens: float, run: RunSpending) -> None:
         """Sets a run's total spending. Can be called from any thread, even after the run ends."""
         with self._lock, suppress(RuntimeError):  # a late thread may find the loop closed
-            self._account_of(claim).total = _Total(units, tokens)
+            self._account_of(claim).total = _Total(units, tokens, run.totals, run)
             if not self._is_sending:
                 self._is_sending = True
                 start = self._sender.keep_running
@@ -122,11 +133,13 @@ class SpendingRecorder:
         account.is_writing = True
         account.budgets.clear()
         try:
-            await self._charge_budgets(account, set(owners) - set(local_owners), total.units)
-            reply = await send(label._replace(total=total.units, tokens=total.tokens))
+            await self._charge_budgets(account, set(owners) - set(local_owners), total)
+            label = label._replace(total=total.units, tokens=total.tokens, report=total.report())
+            reply = await send(label)
         finally:
             account.is_writing = False
-        account.recorded = account.written = total
+        account.confirm(total)
+        account.written = total
         return reply
 
     def cache_budgets(self, claim: Claim, budgets: list[Budget]) -> None:
@@ -134,18 +147,27 @@ class SpendingRecorder:
         if claim.key in self._accounts:
             self._accounts[claim.key].note(budgets)
 
-    async def record(self, claim: Claim) -> None:
+    async def record(self, claim: ClaimLike) -> None:
         """Sends the run's total spending to Redis, if it has changed."""
         account = self._accounts.get(claim.key)
         total = account.total if account else None
         if account is None or total is None or total == account.recorded:
             return
-        await self._charge_budgets(account, claim.spec.budget_owners(claim.id), total.units)
-        await self._engine().run(spend(claim.key, total.tokens))
-        account.recorded = total
+        await self._charge_budgets(account, claim.spec.budget_owners(claim.id), total)
+        engine = self._engine()
+        if claim.message is None:
+            await engine.run(spend(claim.key, total.tokens, total.report()))
+        else:
+            shard = shard_of(total.run.job) % engine.shards if total.run.job else 0
+            await engine.run(add_to_bills(shard, total.report()))
+        account.confirm(total)
 
-    async def check(self, claim: Claim, what: str) -> None:
-        """Raises BudgetExceeded if a budget of the claim's task is used up."""
+    async def check(self, claim: ClaimLike, what: str) -> None:
+        """Decides whether a step, a spawn or a listener's model call may begin.
+
+        Raises:
+            BudgetExceeded: A budget of the claim's task or message is used up.
+        """
         for owner in claim.spec.budget_owners(claim.id):
             await self.record(claim)
             budget, read_at = self._account_of(claim).budgets.get(owner, (None, 0.0))
@@ -155,18 +177,16 @@ class SpendingRecorder:
                 raise mark_final(_missing_budget(owner))
             check_budget(budget, what)
 
-    async def end_run(self, claim: Claim) -> None:
-        """Charges a run's spending to its budgets. Call this before committing the run's outcome.
+    async def end_run(self, claim: ClaimLike) -> None:
+        """Records the rest of a run's spending. Call this before committing the run's outcome.
 
-        Tasks that the outcome wakes then see up-to-date budgets. The task's limits need no such
-        call, because Redis charges them as part of the commit.
+        Whoever waits for the outcome then sees up-to-date budgets and bills.
         """
         account = self._accounts.get(claim.key)
         if account is None:
             return
-        if claim.spec.budget_owners(claim.id):
-            with suppress(CoordqError):  # The background sender will retry.
-                await self.record(claim)
+        with suppress(CoordqError):  # The background sender will retry.
+            await self.record(claim)
         with self._lock:
             if account.total == account.recorded:
                 self._accounts.pop(claim.key, None)
@@ -177,12 +197,18 @@ class SpendingRecorder:
         await self._sender.wait(timeout_s)
         await self._sender.close()
 
-    def _account_of(self, claim: Claim) -> _Account:
+    def _account_of(self, claim: ClaimLike) -> _Account:
         return self._accounts.setdefault(claim.key, _Account(claim))
 
-    async def _charge_budgets(self, account: _Account, owners: Iterable[str], total: float) -> None:
+    async def _charge_budgets(
+        self, account: _Account, owners: Iterable[str], total: _Total
+    ) -> None:
         for owner in owners:
-            account.note([await self._engine().run(update_budget(owner, account.claim.key, total))])
+            if account.claim.message is None:
+                charge = update_budget(owner, account.claim.key, total.units)
+            else:
+                charge = total.run.charge_listener(owner, total.by_model)
+            account.note([await self._engine().run(charge)])
 
     def _unsent(self) -> list[_Account]:
         accounts = list(self._accounts.values())  # Copy, because other threads add accounts.
@@ -203,7 +229,7 @@ class SpendingRecorder:
 
 def _missing_budget(owner: str) -> TaskNotFound:
     return TaskNotFound(
-        f"This task counts against the budget of task {owner}, which has expired or is on another "
-        "Redis. Enqueue it again, with a budget= of its own.",
+        f"This work counts against the budget of task {owner}, which has expired or is on another "
+        "Redis. Enqueue the task again with a budget= of its own, or send the message again.",
         id=owner,
     )

@@ -22,7 +22,7 @@ from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.work.limits import step_calls as calls
 from coordq.work.limits.step_calls import Granted, Pause, StepRequest, StepWait
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import ClaimLike
 
 POLL_S: Final = 0.025
 """How often a process asks Redis whether any of its waiting steps may request a permit again."""
@@ -40,12 +40,12 @@ class StepPermits:
     def __init__(
         self,
         send: Callable[[Call[Any]], Coroutine[Any, Any, Any]],
-        record: Callable[[Claim], Awaitable[None]],
-        count_exclusive: Callable[[Claim, int], None],
+        record: Callable[[ClaimLike], Awaitable[None]],
+        count_exclusive: Callable[[ClaimLike, int], None],
     ) -> None:
         self._send = send
         self._count_exclusive = count_exclusive
-        self._exclusive: dict[str, Claim] = {}
+        self._exclusive: dict[str, ClaimLike] = {}
         """The claim of each step that holds the only permit of a limit, by permit."""
         self._record = record
         self._process = secrets.token_hex(8)
@@ -58,7 +58,7 @@ class StepPermits:
         self._is_closed = False
 
     async def ask(
-        self, claim: Claim, request: StepRequest, on_turn: Callable[[], object]
+        self, claim: ClaimLike, request: StepRequest, on_turn: Callable[[], object]
     ) -> StepWait | None:
         """Requests a permit for a step, and returns None if it is granted.
 
@@ -82,7 +82,7 @@ class StepPermits:
         return None
 
     def give_back(
-        self, claim: Claim, request: StepRequest, spent: Mapping[str, float], pause: Pause
+        self, claim: ClaimLike, request: StepRequest, spent: Mapping[str, float], pause: Pause
     ) -> asyncio.Future[None]:
         """Releases a permit in the background."""
         self._end_exclusive(request)

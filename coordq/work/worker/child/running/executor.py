@@ -414,7 +414,7 @@ class Executor:
     ) -> None:
         may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
         await run_control.end_writes(ctx, may_write=may_write)
-        if self.backend is not None and isinstance(run.claim, Claim):
+        if self.backend is not None:
             await self.backend.spending.end_run(run.claim)
         if outcome is not None:
             run_control.complete_outcome(ctx, outcome)
@@ -575,7 +575,6 @@ class Executor:
         default_reporter = self.reporter
         unavailable_reason = ""
         if handler.handles_messages:
-            backend = None
             default_reporter = _NO_REPORTER
             unavailable_reason = _LISTENER
         if handler.batch:
@@ -587,7 +586,8 @@ class Executor:
             reporter=reporter or default_reporter,
             client_provider=self._provider,
             deadline=run.deadline(),
-            backend=None if handler.batch else backend,
+            backend=None if handler.batch or handler.handles_messages else backend,
+            listener_backend=backend if handler.handles_messages else None,
             on_spend=backend.spending.report if backend else None,
             unavailable_reason=unavailable_reason,
             asynchronous=handler.is_async,
@@ -621,8 +621,8 @@ class Executor:
         if run.reason is not None:
             run.undo_cancellation(None)
         if outcome is not None and outcome.units is not None:
-            # Report the spending again, in case the isolated process could not reach Redis.
-            ctx.spend(outcome.units, tokens=outcome.tokens)
+            tokens = outcome.units if outcome.tokens is None else outcome.tokens
+            run_control.repeat_spending(ctx, outcome.units, tokens)
         return outcome
 
     # -- Keeping waiting runs in memory ------------------------------------------------------------

@@ -1,0 +1,59 @@
+"""Reads and deletes the bills of jobs and tenants. See lua/jobs/lib/bills.lua."""
+
+# This module has a sync twin: run scripts/generate after a change.
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.scan import scan_pairs
+from coordq.work.jobs import calls
+from coordq.work.jobs import keys as job_keys
+from coordq.work.jobs.cost import HOUR_MS, Bill, CostField, CostGroup, add_up
+
+
+async def cost_of_job(engine: AsyncEngine, job_id: str, by: Sequence[CostField]) -> Bill:
+    """Adds up the parts of a job's bill on all shards."""
+    reads = [calls.get_bills(shard, [job_id]) for shard in range(engine.shards)]
+    return add_up([part for page in await engine.run_many(reads) for part in page.parts], by)
+
+
+async def cost_of_period(
+    engine: AsyncEngine, tenant: str | None, since_ms: int, until_ms: float, by: Sequence[CostField]
+) -> Bill:
+    """Adds up the hours that begin in a period, for one tenant or for all."""
+    parts: list[CostGroup] = []
+    counted_since_ms = since_ms
+    for shard in range(engine.shards):
+        wanted = []
+        for name in await _list_bills(engine, shard, "tenants"):
+            owner, _, hour = name.rpartition("@")
+            if tenant in {None, owner} and since_ms <= int(hour) * HOUR_MS < until_ms:
+                wanted.append(name)
+        reads = [calls.get_bills(shard, page) for page in chunks(wanted, calls.BILLS_PAGE)]
+        for page in await engine.run_many(reads or [calls.get_bills(shard, [])]):
+            parts += page.parts
+            counted_since_ms = max(counted_since_ms, page.complete_since_ms)
+    return add_up(parts, by, math.ceil(counted_since_ms / HOUR_MS) * HOUR_MS)
+
+
+async def delete_bill_of_job(engine: AsyncEngine, job_id: str) -> None:
+    """Deletes a job's bill. Its cost stays in the sums of its tenant, which do not name it."""
+    await engine.run_many(calls.delete_bills(shard, "", [job_id]) for shard in range(engine.shards))
+
+
+async def delete_bills_of_tenant(engine: AsyncEngine, tenant: str) -> None:
+    """Deletes a tenant's sums and the bills of all its jobs."""
+    for shard in range(engine.shards):
+        for kind in ("jobs", "tenants"):
+            for page in chunks(await _list_bills(engine, shard, kind), SMALL_PAGE):
+                await engine.run(calls.delete_bills(shard, tenant, page))
+
+
+async def _list_bills(engine: AsyncEngine, shard: int, kind: str) -> list[str]:
+    key = job_keys.bills(keys.root(engine.namespace, shard), kind)
+    return list(await scan_pairs(engine, shard, "ZSCAN", key))
