@@ -201,6 +201,16 @@ class JOBS:
     """How long a run's spending is remembered, so that a repeated report adds nothing."""
     CALL_HOLDER_MS: Final = 30_000
     """How long the model call of a crashed listener keeps its permit."""
+    LOG_BYTES_MAX: Final = 33_554_432
+    """The maximum size of a job's log on one shard. The oldest items are deleted."""
+    LOG_KEPT_MS: Final = 86_400_000
+    """How long a job's log is kept after its last item, even if the first task has expired."""
+    LOG_QUIET_MAX_MS: Final = 2_592_000_000
+    """How long a job's log is kept after its last item, even if the job has not ended."""
+    MESSAGES_MAX: Final = 100
+    """How many of a job's latest messages on each shard can keep its stream open."""
+    MESSAGE_WAIT_MS: Final = 600_000
+    """How long a message that is not acknowledged keeps its job's stream open."""
 
 
 class FLOWS:
@@ -478,6 +488,8 @@ class OPTION:
     The format is `<shard>,<group>,<stream>,<entry ID>,<envelope>`, with the envelope as
     percent-encoded JSON.
     """
+    HAD_OUTPUT: Final = "Z"
+    """Marks the summary of a job's first task in the history, if the task has emitted output."""
     FLOW: Final = "f"
     """The ID of the task's flow."""
     EDGES: Final = "e"

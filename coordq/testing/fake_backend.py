@@ -137,7 +137,9 @@ class FakeBackend:
     async def check_room_for_chunk(self, claim: Claim, /) -> None:
         pass
 
-    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(
+        self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], agent: str, /
+    ) -> None:
         for step, index, chunk in page:
             earlier = self._chunks.get((step, index))
             if earlier == chunk and not step:

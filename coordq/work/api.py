@@ -636,7 +636,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             after: The `cursor` of the last item already received. By default, reading starts at the
                 beginning.
             children: Include the output of the task's descendants, and continue until they have
-                ended too.
+                ended too. Stored items come in the order in which they were emitted.
             timeout: Seconds for the whole stream. None means no limit. Without `children`, a task
                 that has ended by then is read to its end.
 
@@ -649,14 +649,21 @@ class AsyncTasksAPI(AsyncAPIBase):
             CoordqError: It was called inside a task, where `ctx.wait_for` is the way to wait
                 (`blocking-wait`).
         """
-        from coordq.work.journal.output.streams import AsyncOutputStreams
+        from coordq.work.journal.output.reader import OutputReader
 
         task_id = queries.check_task_id(task_id)
         check_shards_exist([task_id], self._shards)
+        streams = self._output_streams()
+        reader = OutputReader(streams.watchers, task_id, after or "", children=children)
+        return streams.read(reader, arguments.timeout("timeout", timeout))
+
+    def _output_streams(self) -> AsyncOutputStreams:
+        """Returns the readers' shared connections, which the streams of jobs use too."""
+        from coordq.work.journal.output.streams import AsyncOutputStreams
+
         if (streams := self._streams.get("output")) is None:
             streams = self._streams.setdefault("output", AsyncOutputStreams(self._engine))
-        limit = arguments.timeout("timeout", timeout)
-        return streams.read(task_id, after or "", limit, children=children)
+        return streams
 
     # -- Listing, counting and cancelling tasks ----------------------------------------------------
 

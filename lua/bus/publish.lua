@@ -59,6 +59,7 @@ groups remain to be notified, a second line names the announcement.
 --- @import MANY_GROUPS, create_lane, load_groups from bus/lib/match_groups
 --- @import add_copy, renew_copies from bus/lib/message_copies
 --- @import find_handler_nonce, save_handler_nonce from bus/lib/publish_deduplication
+--- @import log_message from jobs/lib/log
 
 local BATCH_FIELDS, MESSAGE_FIELDS = 3, 3
 
@@ -100,6 +101,7 @@ end
 -- Appends up to `amount` messages to a channel, starting at ARGV[at], and stops at the first that
 -- does not fit. Returns the entry IDs and headers of the appended messages.
 local function append(call, channel, lane, at, amount)
+  local CLOSING_BRACE = 125
   local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
   local ids = {}
   local headers = {}
@@ -133,6 +135,10 @@ local function append(call, channel, lane, at, amount)
       channel.largest = math.max(channel.largest, 16384)
     end
     headers[i] = header
+    -- Most headers have only an ID. Character 30 then closes the object, and no search is needed.
+    if string.byte(header, 30) ~= CLOSING_BRACE and string.find(header, ',"j":"', 1, true) then
+      log_message(lane .. channel.name, ids[i], is_compact and header or header .. '\n' .. body)
+    end
     channel.entries = channel.entries + 1
     channel.used_bytes = channel.used_bytes + size
     if size > channel.largest then channel.largest = size end

@@ -15,11 +15,15 @@ ARGV[8]  group     the replying consumer group
 ARGV[9]  question  the sequence number that the requester gave its request, or "" if the reply
                    stream is used for only one request
 ARGV[10] session   the session in which the question was asked; "" for none
+ARGV[11] logged    if the request belongs to a job, the reply's "<lane><channel> <header>" for the
+                   job's log (see jobs/lib/log), and otherwise ""
 
 Returns  always 1
 
 The client deletes what it has read; unread replies expire a minute after the last one.
 ]]
+--- @import log_message from jobs/lib/log
+
 local REPLIES_KEPT_MS = 60000
 local REPLIES_MAX = 10000
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes. That
@@ -41,6 +45,8 @@ redis.call(
   REPLY_FIELD.QUESTION, ARG.question
 )
 redis.call('PEXPIRE', key, REPLIES_KEPT_MS)
+local stream, header = string.match(ARG.logged, '^(%S+) (.+)$')
+if stream then log_message(stream, nil, header .. '\n' .. ARG.body) end
 -- Mark a session's question as failed, so that a retry can ask again. See sessions/lib/session.
 local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
 if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then

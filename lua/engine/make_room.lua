@@ -11,8 +11,9 @@ Returns  {has_deleted, has_reserve}
 
 Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first, and
 then the results that have outlived their promised time (see tasks/lib/keep_results). Next come the
-large arguments of ended tasks, the journals and output of succeeded tasks, and then results that
-are None (see tasks/lib/spare_data). Within each kind, the oldest data goes first.
+large arguments of ended tasks, the logs of ended jobs (see jobs/lib/review_logs), the journals and
+output of succeeded tasks, and then results that are None (see tasks/lib/spare_data). Within each
+kind, the oldest data goes first.
 A server that hides its memory use or its limit counts as nearly full only if `is_full` says so.
 
 The leader calls this script regularly. Any client also calls it when Redis has rejected a script
@@ -22,6 +23,7 @@ for lack of memory.
 --- @import bytes_above, read_memory_use from lib/memory_use
 --- @import spend_work, work_left from lib/work
 --- @import maintain_history from history/lib/maintain
+--- @import review_logs from jobs/lib/review_logs
 --- @import close_results_page from tasks/lib/close_results_page
 --- @import delete_arguments, has_spare_arguments from tasks/lib/delete_arguments
 --- @import delete_journal, has_spare_journal from tasks/lib/delete_journal
@@ -110,10 +112,8 @@ local function free_journal(task)
   return 0
 end
 
--- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
-redis.call('PERSIST', KEYS[1] .. 'lease')
-local has_deleted = maintain_history() > 0
-if not has_deleted then
+-- Deletes a page of the data that goes after the history. Returns whether it has made progress.
+local function free_task_data()
   close_results_page()
   local freed_bytes, had_old_results = drop_kept_results(wanted_bytes)
   wanted_bytes = wanted_bytes - freed_bytes
@@ -121,6 +121,7 @@ if not has_deleted then
   -- calls, so the later kinds would never get a turn.
   local last_id = string.format('%.0f', now - RESULT_KEPT_MS)
   local had_arguments = free_oldest('arguments', '+', free_arguments)
+  local had_logs = wanted_bytes > 0 and review_logs(RESULT_KEPT_MS, true)
   local had_journals = free_oldest('journals', last_id, free_journal)
   local had_results = free_oldest('results', last_id, expire_result)
   -- Tasks that are still needed return to the end of this list. If examining them again always
@@ -128,6 +129,15 @@ if not has_deleted then
   local wanted_before = wanted_bytes
   local postponed_ms = free_oldest('postponed', string.format('%.0f', now - 1), free_journal) or now
   local had_postponed = wanted_bytes < wanted_before or now - postponed_ms > POSTPONED_MS
-  has_deleted = had_old_results or had_arguments or had_journals or had_results or had_postponed
+  return had_old_results
+    or had_arguments
+    or had_logs
+    or had_journals
+    or had_results
+    or had_postponed
 end
+
+-- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local has_deleted = maintain_history() > 0 or free_task_data()
 return { has_deleted and 1 or 0, bytes_above(FILL_LEVEL.RESERVE) == 0 and 1 or 0 }

@@ -34,9 +34,10 @@ Returns  {status, detail, message}
 The session is closed when it reaches its turn limit, or when a turn would exceed its byte limit.
 ]]
 --- @guard use_reserve_if_asked from lib/reserve
+--- @import log_message from jobs/lib/log
 --- @import TO_ALL, TO_NOBODY, add_turn, close_after_last_turn from sessions/lib/session
 --- @import close_if_over, close_session, is_participant, load_session from sessions/lib/session
---- @import pass_turn from sessions/lib/session
+--- @import pass_turn, session_stream from sessions/lib/session
 
 local speaker = ARG.speaker
 local to = ARG.to
@@ -97,6 +98,10 @@ if session.bytes + #ARG.header + #ARG.body > session.most then
   return { 'closed', 'max-bytes', '' }
 end
 add_turn(session, speaker, recipients(), ARG.header, ARG.body)
+if string.find(ARG.header, ',"j":"', 1, true) then
+  local text = ARG.header .. '\n' .. ARG.body
+  log_message(session_stream(session.id), session.turn .. '-0', text, recipients())
+end
 redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
 if asker ~= '' then
   add_reply()

@@ -9,6 +9,7 @@ ARGV[3...] writes  batches of chunks, each from one run. Send at most about 70 b
                    500 chunks and 256 KiB in total. Each batch has:
          member    the run's claim, "id|fence"
          label     the label by which lost and repeated writes are detected; see journal/lib/writes
+         author    "<agent>" for the first task of a job, and otherwise "<agent> <job> <queue> <name>"
          amount    how many parts follow, each with the next five values. A part is one chunk, or
                    several chunks of a step in sequence
          step      the id of the step as a JSON string, which is empty outside steps
@@ -39,6 +40,9 @@ The log is in STREAM output:<id>, which lives as long as the task's record. A wr
          run    the last digits of the fencing token, as a string. It lets readers notice that a new
                 run has reused an item number after Redis lost writes
          part   [step, index, chunk, ...] adds chunks in sequence, and [step, index] is a drop
+  about  "<time_us> <agent>". Entries that 0.5.0 wrote lack this field
+
+The writes of tasks that a job has caused are copied to the job's log; see jobs/lib/log.
 
 HASH output-steps:<id> says what a new chunk would replace:
 
@@ -56,6 +60,8 @@ earlier rounds. So its step IDs end with ":<round>", and the indexes outside ste
 See journal/lib/continue.
 ]]
 --- @guard use_reserve_if_asked from lib/reserve
+--- @import now_us from lib/clock
+--- @import log_output from jobs/lib/log
 --- @import count_write, read_write, record_write_spending from journal/lib/writes
 --- @import save_checkpoint from tasks/lib/checkpoints
 --- @import wake_readers from tasks/lib/output_readers
@@ -65,7 +71,7 @@ local ENTRY_BYTES = 64
 local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
 local OUTSIDE_STEPS = '""' -- Chunks outside steps have the empty string as their step, in JSON.
-local WRITE_FIELDS, PART_FIELDS = 3, 5
+local WRITE_FIELDS, PART_FIELDS = 4, 5
 local bytes_max = tonumber(ARG.most)
 local deletions_left = 500
 
@@ -165,7 +171,7 @@ local function trim(key, bytes)
   while bytes > bytes_max and deletions_left > 0 do
     local id, fields = unpack(redis.call('XRANGE', key, '-', '+', 'COUNT', 1)[1])
     local bytes_until = tonumber(string.match(id, '%d+$'))
-    local size_from_here = bytes - bytes_until + #fields[2] + ENTRY_BYTES
+    local size_from_here = bytes - bytes_until + #fields[2] + #(fields[4] or '') + ENTRY_BYTES
     -- A marker has no size in its ID, and is always deleted.
     if bytes_until == bytes or (bytes_until > 0 and size_from_here <= bytes_max) then return end
     deletions_left = deletions_left - 1
@@ -173,14 +179,19 @@ local function trim(key, bytes)
   end
 end
 
-local function save_output(output)
+local function save_output(output, author)
+  local agent, job, spec = string.match(author, '^(%S+) ?(%S*) ?(.*)$')
   local key = KEYS[1] .. 'output:' .. output.task_id
   local last, bytes = read_end(key)
   local head = string.format('[%d,"%s",', last + 1, output.run)
-  local items = head .. table.concat(output.parts, ',') .. ']'
-  bytes = bytes + #items + ENTRY_BYTES
-  redis.call('XADD', key, string.format('%d-%d', last + output.item_count, bytes), 'items', items)
+  local parts = table.concat(output.parts, ',')
+  local items = head .. parts .. ']'
+  local about = string.format('%.0f ', now_us) .. agent
+  bytes = bytes + #items + #about + ENTRY_BYTES
+  local id = string.format('%d-%d', last + output.item_count, bytes)
+  redis.call('XADD', key, id, 'items', items, 'about', about)
   trim(key, bytes)
+  if job ~= '' then log_output(job, output.task_id, agent, spec, output.item_count, parts) end
   for step, count in pairs(output.counts) do
     redis.call('HSET', output.counts_key, 'n:' .. step, count)
   end
@@ -188,7 +199,7 @@ end
 
 -- Stores one run's batch of chunks, ARGV[first] to ARGV[last]. Returns 1 if the batch is stored, 0
 -- if the claim was lost, or -1 if Redis has lost an earlier write of the run.
-local function store_write(member, label, first, last)
+local function store_write(member, label, author, first, last)
   local output = new_output(member)
   local write = read_write(member, label, output.last_write)
   record_write_spending(write)
@@ -202,7 +213,7 @@ local function store_write(member, label, first, last)
     add_part(output, step, index, body, count, digest)
   end
   if output.item_count > 0 then
-    save_output(output)
+    save_output(output, author)
     wake_readers(output.task_id, true)
   end
   count_write(write, true)
@@ -220,9 +231,9 @@ end
 local statuses = {}
 local at = ARG_INDEX.writes
 while at <= #ARGV do
-  local member, label, amount = unpack(ARGV, at, at + WRITE_FIELDS - 1)
+  local member, label, author, amount = unpack(ARGV, at, at + WRITE_FIELDS - 1)
   local first = at + WRITE_FIELDS
   at = first + PART_FIELDS * tonumber(amount)
-  statuses[#statuses + 1] = store_write(member, label, first, at - 1)
+  statuses[#statuses + 1] = store_write(member, label, author, first, at - 1)
 end
 return statuses

@@ -5,17 +5,20 @@ KEYS[1]  root         prefix of every key of the shard
 
 ARGV[1]  reply_to     the name of the stream (output-wakeups:<name>) on which the caller waits for
                       new output; see tasks/lib/output_readers
-ARGV[2...] positions  up to 50 tasks to read, with five arguments for each:
+ARGV[2...] positions  up to 50 tasks to read, with six arguments for each:
          id        the task ID
          position  the number of the last item that was read, see tasks/emit
          state     the `state` from the previous reply, or "" at first
          spawned   the `spawned` from the previous reply, or -1 to ignore child tasks
          run       the `run` of the last item read, see tasks/emit; "" if it has none
+         log       -1 for the task's output. Otherwise `id` is a job, and this shard's part of its
+                   log is read, whose state is never an end; see jobs/lib/log
 
 Returns  a list with one page for each task. The list ends early at about 256 KiB.
-         page      {state, spawned, {items, ...}}, or {} if nothing is new. In that case, the caller
-                   is woken at the next change
-         items     the field of an entry, see tasks/emit. The first may begin before `position`
+         page      {state, spawned, {entry, ...}, read_us}, or {} if nothing is new. In that case,
+                   the caller is woken at the next change
+         entry     "<items>\n<about>", see tasks/emit. The first may begin before `position`
+         read_us   the time in microseconds if the page has all entries until now, or else 0
          state     one of STATES.ENDED: the task has ended, and these are its last items
                    STATE.RUNNING: the task has not ended, or has more items
                    "missing": there is no such task
@@ -27,6 +30,7 @@ Returns  a list with one page for each task. The list ends early at about 256 Ki
 The script sets FLAG.HAS_OUTPUT on an unfinished task, so that readers are woken when the task ends
 or spawns a child. Subscribing is a write, so a read-only Redis user has to poll instead.
 ]]
+--- @import now_us from lib/clock
 --- @import add_flag, has_ended, has_flag, load_record, save_record from tasks/lib/record
 
 -- The number of entries that one XRANGE reads. The reply's size is checked only between these
@@ -53,10 +57,11 @@ local function read_entries(key, position)
     if slice.err then return nil end
     for _, entry in ipairs(slice) do
       local last, items = tonumber(string.match(entry[1], '^%d+')), entry[2][2]
-      if items ~= '' then entries[#entries + 1] = { last, items } end
+      local about = entry[2][4] or ''
+      if items ~= '' then entries[#entries + 1] = { last, items .. '\n' .. about } end
       -- Count 128 extra bytes for each entry, so that the size limit also caps the number of tiny
       -- entries in a reply.
-      bytes_left = bytes_left - #items - 128
+      bytes_left = bytes_left - #items - #about - 128
       start = '(' .. entry[1]
     end
     if #slice < SLICE then return entries, true end
@@ -75,46 +80,57 @@ local function problem_at(position, run, entry)
   return first <= position and run ~= '' and run ~= entry_run and 'undone'
 end
 
--- Returns the reply's `state` field for a task, and the task's entries after `position`.
-local function read_new_items(task, position, run)
-  if has_flag(task, FLAG.OUTPUT_DELETED) then return 'deleted', {} end
-  local entries, is_complete = read_entries(KEYS[1] .. 'output:' .. task.id, position)
+-- Returns a state, the entries after `position`, and whether they reach the end of the stream.
+local function read_new_items(key, position, run)
+  local entries, is_complete = read_entries(key, position)
   local problem = not entries and 'gap' or problem_at(position, run, entries[1])
   if problem then return problem, {} end
+  local items = {}
+  for _, entry in ipairs(entries) do
+    if entry[1] > position then items[#items + 1] = entry[2] end
+  end
+  return STATE.RUNNING, items, is_complete
+end
+
+-- Like read_new_items, but for a task's output. The state tells whether the task has ended.
+local function read_task_items(task, position, run)
+  if has_flag(task, FLAG.OUTPUT_DELETED) then return 'deleted', {} end
+  local state, items, is_complete = read_new_items(KEYS[1] .. 'output:' .. task.id, position, run)
+  if state ~= STATE.RUNNING then return state, items end
   local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
     add_flag(task, FLAG.HAS_OUTPUT)
     save_record(task)
   end
-  local items = {}
-  for _, entry in ipairs(entries) do
-    if entry[1] > position then items[#items + 1] = entry[2] end
-  end
   bytes_left = bytes_left - #task.text
-  if is_over and is_complete then return task.state, items end
-  return STATE.RUNNING, items
+  return is_over and is_complete and task.state or state, items, is_complete
 end
 
-local function read_page(id, position, known_state, known_spawned, run)
-  local task = load_record(id)
+-- Detects new children by counting the fields of a HASH. ctx.continue_as_new empties the HASH, and
+-- records the number of deleted fields in `forgotten`. Add that number, so that the count never
+-- decreases; see journal/lib/continue.
+local function count_spawned(id)
+  local key = KEYS[1] .. 'spawned:' .. id
+  local of_earlier_rounds = tonumber(redis.pcall('HGET', key, 'forgotten')) or 0
+  return of_earlier_rounds + (tonumber(redis.pcall('HLEN', key)) or 0)
+end
+
+local function read_page(id, position, known_state, known_spawned, run, is_log)
+  local task = not is_log and load_record(id)
   local state = 'missing'
   local spawned = known_spawned
   local items = {}
-  if task then
-    state, items = read_new_items(task, position, run)
+  local is_complete = true
+  if is_log then
+    state, items, is_complete = read_new_items(KEYS[1] .. 'job-log:' .. id, position, run)
+  elseif task then
+    state, items, is_complete = read_task_items(task, position, run)
     local is_lost = state == 'gap' or state == 'undone' or state == 'deleted'
-    if is_lost then return { state, spawned, items } end
-    if spawned >= 0 then
-      local key = KEYS[1] .. 'spawned:' .. id
-      -- Detect new children by counting the fields of the HASH. ctx.continue_as_new empties the
-      -- HASH, and records the number of deleted fields in `forgotten`. Add that number, so that the
-      -- count never decreases; see journal/lib/continue.
-      local of_earlier_rounds = tonumber(redis.pcall('HGET', key, 'forgotten')) or 0
-      spawned = of_earlier_rounds + (tonumber(redis.pcall('HLEN', key)) or 0)
-    end
+    if is_lost then return { state, spawned, items, 0 } end
+    if spawned >= 0 then spawned = count_spawned(id) end
   end
   local has_news = #items > 0 or state ~= known_state or spawned ~= known_spawned
-  if has_news then return { state, spawned, items } end
+  if has_news then return { state, spawned, items, is_complete and now_us or 0 } end
   if may_write then
     redis.pcall('SADD', KEYS[1] .. 'output-readers:' .. id, ARG.reply_to)
     redis.call('PEXPIRE', KEYS[1] .. 'output-readers:' .. id, READERS_TTL_MS)
@@ -123,9 +139,9 @@ local function read_page(id, position, known_state, known_spawned, run)
 end
 
 local pages = {}
-for at = ARG_INDEX.positions, #ARGV, 5 do
-  local id, position, state, spawned, run = unpack(ARGV, at, at + 4)
-  pages[#pages + 1] = read_page(id, tonumber(position), state, tonumber(spawned), run)
+for at = ARG_INDEX.positions, #ARGV, 6 do
+  local id, position, state, spawned, run, log = unpack(ARGV, at, at + 5)
+  pages[#pages + 1] = read_page(id, tonumber(position), state, tonumber(spawned), run, log ~= '-1')
   if bytes_left <= 0 then break end
 end
 return pages

@@ -1446,6 +1446,7 @@ class Context[ClientT = AsyncClient]:
                     main_thread=self._main_thread,
                     branches=self._branches,
                     context_type=type(self),
+                    agent=self.agent,
                     drain=self._draining,
                     checks_files=self._handler is not None and self._handler.check_files,
                 )

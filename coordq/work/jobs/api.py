@@ -21,6 +21,7 @@ from coordq.work.jobs.cost import Bill, CostField, check_fields
 from coordq.work.jobs.members import read_status
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import operations
+from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
 from coordq.work.tasks.calls.queries import check_task_id
@@ -30,7 +31,11 @@ from coordq.work.tasks.options.values import to_unix_ms
 from coordq.work.tasks.shards.api import flush_outboxes
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from coordq.base.durations import Duration
     from coordq.client import AsyncClient
+    from coordq.work.journal.output.model import OutputItem
 
 
 class AsyncJob:
@@ -76,6 +81,30 @@ class AsyncJob:
             by: How to group the cost: any of "agent", "task", "model" and "tenant".
         """
         return await bills.cost_of_job(self._engine, self.id, check_fields(by))
+    def stream(
+        self, *, after: str | None = None, timeout: Duration | None = None
+    ) -> AsyncIterator[OutputItem]:
+        """Yields the job's chunks, messages, starts and approvals in the order they happened.
+
+        The last item is an "end" with the state of the first task or flow. It comes when all tasks
+        have ended and all messages are handled. A message delays it by 10 minutes at most.
+
+        Args:
+            after: The `cursor` of the last item already received. By default, reading starts at the
+                beginning.
+            timeout: Seconds for the whole stream. None means no limit.
+
+        Raises:
+            NotFound: Items are no longer kept (`output-lost`).
+            InvalidInput: `after` is not a cursor (`invalid-cursor`).
+            WaitTimeout: The timeout has passed.
+            CoordqError: It was called inside a task (`blocking-wait`).
+        """
+        from coordq.work.jobs.stream import JobReader
+
+        streams = self._client.tasks._output_streams()  # noqa: SLF001
+        reader = JobReader(streams.watchers, self.id, after or "")
+        return streams.read(reader, arguments.timeout("timeout", timeout))
 
     def __repr__(self) -> str:
         return f"AsyncJob({self.id!r})"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
+from typing import NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call, as_dict
@@ -38,3 +39,21 @@ def get_bills(shard: int, names: Sequence[str]) -> Call[BillParts]:
 def delete_bills(shard: int, tenant: str, names: Sequence[str]) -> Call[int]:
     """Deletes one shard's parts of the named bills: only those of `tenant`, unless that is ""."""
     return Call("jobs/delete_bills", shard, (tenant, *names), int)
+class JobActivity(NamedTuple):
+    """What one shard knows of a job. See lua/bus/get_job_activity.lua for the fields."""
+
+    is_busy: int
+    last: int
+    deleted_ms: int
+    state: str
+    flow: str
+
+
+def get_activity(shard: int, job_id: str) -> Call[JobActivity]:
+    """Reads whether a job still has tasks or messages to handle on a shard."""
+    return Call("bus/get_job_activity", shard, (job_id,), JobActivity._make)
+
+
+def expire_logs(shard: int) -> Call[bool]:
+    """Deletes a page of the logs that jobs no longer need. Returns whether there may be more."""
+    return Call("jobs/expire_logs", shard, (), bool)

@@ -26,3 +26,16 @@ def bills(root: str, kind: str) -> str:
 def call_holder(root: str, holder: str) -> str:
     """The expiring STRING that shows that a listener's model call is alive. Shard 0 only."""
     return f"{root}call-holder:{holder}"
+def job_log(root: str, job_id: str) -> str:
+    """The STREAM of a job's chunks, messages, starts and approvals. See lua/jobs/lib/log.lua."""
+    return f"{root}job-log:{job_id}"
+
+
+def job_messages(root: str, job_id: str) -> str:
+    """The expiring LIST that says where a job's latest messages are stored."""
+    return f"{root}job-messages:{job_id}"
+
+
+def job_logs(root: str) -> str:
+    """The ZSET of the jobs that have a log, scored by its last write or review."""
+    return f"{root}job-logs"

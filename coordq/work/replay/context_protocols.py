@@ -97,7 +97,9 @@ class ContextBackendProtocol(Protocol):
     async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Raises BudgetExceeded if a budget of the task is used up."""
 
-    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(
+        self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], agent: str, /
+    ) -> None:
         """Stores chunks of output."""
 
     async def wait_for_chunk_batch(self) -> None:

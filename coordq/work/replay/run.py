@@ -76,6 +76,7 @@ class DurableRun:
         branches: The other asyncio tasks that have used the handler's context.
         context_type: The context's class, passed in to avoid a circular import.
         checks_files: Whether a replay is held if it lacks files that its steps have written.
+        agent: The name of the handler's agent, which is stored with its output.
         drain: Tells when the worker shuts down.
     """
 
@@ -90,6 +91,7 @@ class DurableRun:
         branches: WeakSet[asyncio.Task[Any]],
         context_type: type,
         checks_files: bool = False,
+        agent: str = "",
         drain: Drain | None = None,
     ) -> None:
         self.claim = claim
@@ -110,7 +112,7 @@ class DurableRun:
         self._fatal_error: Exception | None = None
         self._mistake: Exception | None = None
         self._parallel_outcomes = _parallel_outcomes(self.journal)
-        self.writer = RunWriter(claim, backend, self.journal.length)
+        self.writer = RunWriter(claim, backend, self.journal.length, agent)
         self.clean_up = CleanUp(self.journal, self.writer)
         self.inner_clean_ups = InnerCleanUps(self.journal, self.writer)
         self.cancellation = RunCancellation(self)

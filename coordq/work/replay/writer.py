@@ -43,7 +43,10 @@ _log: Final = logging.getLogger("coordq.worker")
 class RunWriter:
     """Buffers one run's journal entries and output chunks, and sends them in order."""
 
-    def __init__(self, claim: Claim, backend: ContextBackendProtocol, journal_length: int) -> None:
+    def __init__(
+        self, claim: Claim, backend: ContextBackendProtocol, journal_length: int, agent: str = ""
+    ) -> None:
+        self._agent = agent
         self._claim = claim
         self._backend = backend
         self._lock = asyncio.Lock()
@@ -236,7 +239,7 @@ class RunWriter:
                 pages = chunks(self._chunks, BUFFER_CHUNKS, _size_of, BUFFER_BYTES)
                 self._open_chunk_write = self._next_label(), next(pages)
             label, page = self._open_chunk_write
-            await self._backend.emit(self._claim, label, page)
+            await self._backend.emit(self._claim, label, page, self._agent)
             self.confirmed = label.serial
             self._open_chunk_write = None
             self._chunk_error = None

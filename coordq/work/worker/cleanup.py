@@ -8,6 +8,7 @@ from typing import Final
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
+from coordq.work.jobs.calls import expire_logs
 from coordq.work.tasks.calls.maintenance import trim_results
 
 EVERY_S: Final = 60.0
@@ -25,7 +26,7 @@ async def run(engine: AsyncEngine) -> None:
 
 
 async def delete_expired(engine: AsyncEngine) -> None:
-    """Deletes the flows whose `ttl` is over, and old results without room, a page at a time."""
+    """Deletes the flows whose `ttl` is over, old results and old logs of jobs, in pages."""
     from coordq.work.flows.status.calls import cleanup  # Imported here to keep worker startup fast.
 
     for shard in range(engine.shards):
@@ -34,6 +35,8 @@ async def delete_expired(engine: AsyncEngine) -> None:
             while (await engine.run(cleanup(shard))).due_in_ms == 0:  # noqa: ASYNC110
                 await asyncio.sleep(PAGE_PAUSE_S)
             while await engine.run(trim_results(shard)):  # noqa: ASYNC110
+                await asyncio.sleep(PAGE_PAUSE_S)
+            while await engine.run(expire_logs(shard)):  # noqa: ASYNC110
                 await asyncio.sleep(PAGE_PAUSE_S)
         except CoordqError as error:  # the heartbeat reports an outage of Redis
             _log.debug("cannot delete expired flows and results, will retry: %s", error)

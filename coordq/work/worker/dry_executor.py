@@ -99,7 +99,9 @@ class _DryBackend(ContextBackend):
     async def check_room_for_chunk(self, claim: Claim, /) -> None:
         pass
 
-    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(
+        self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], agent: str, /
+    ) -> None:
         pass
 
     async def spawn(

@@ -20,7 +20,7 @@ position.
 --- @import spend_work from lib/work
 --- @import HISTORY_KEY, read_history_settings from history/lib/pages
 --- @import add_to_history, count_attempts, count_cost from history/lib/writer
---- @import option from tasks/lib/record
+--- @import has_flag, option from tasks/lib/record
 
 local task_runs = {}
 
@@ -210,6 +210,11 @@ local function short_spec(task, name)
   if priority then spec = spec .. ' ' .. OPTION.PRIORITY .. '=' .. priority end
   if tenant then spec = spec .. ' ' .. OPTION.TENANT .. '=' .. tenant end
   if job then spec = spec .. ' ' .. OPTION.JOB .. '=' .. job end
+  -- A reader of the job's stream has to know whether chunks have expired with the first task.
+  local may_have_output = not job and has_flag(task, FLAG.HAS_OUTPUT)
+  if may_have_output and redis.call('EXISTS', KEYS[1] .. 'output:' .. task.id) == 1 then
+    spec = spec .. ' ' .. OPTION.HAD_OUTPUT .. '=1'
+  end
   return spec
 end
 

@@ -206,7 +206,7 @@ local function notify_clients(task, text, outcome)
   end
   if has_flag(task, FLAG.HAS_OUTPUT) then
     wake_readers(task.id)
-    shrink_output(task.id)
+    shrink_output(KEYS[1] .. 'output:' .. task.id)
   end
 end
 

@@ -22,6 +22,7 @@ both. coordq/work/tasks/calls/claim.py parses the granted records.
 --- @import load_preference from agents/lib/claim_preference
 --- @import cancel_member from jobs/lib/cancel_job
 --- @import cancel_reason from jobs/lib/members
+--- @import log_start from jobs/lib/log
 --- @import checks_left, spend_checks from limits/lib/checks
 --- @import limits/lib/limit_admission as admission
 --- @import limits/lib/limit_state as limits
@@ -59,6 +60,11 @@ local function with_time_left(task, text)
   local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)
   ends = type(ends) ~= 'table' and ends and tonumber(ends)
   return text .. '\n' .. (ends and string.format('%d', math.max(0, ends - now)) or total_ms)
+end
+
+-- Returns the job whose log gets a task's start, or nil if the task has run before or is the first.
+local function job_to_tell(task)
+  return task.fence == '0' and (option(task, OPTION.JOB) or option(task, OPTION.FLOW))
 end
 
 -- Removes a starting task's queue timeout, and increments its tenant's count in `starts`.
@@ -113,6 +119,8 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     change_counter(task.queue, 'started', 1)
     local ready_ms = task.since == '0' and ready_ms_of(task.id) or tonumber(task.since)
     if ready_ms < now then all_waited_ms = all_waited_ms + now - ready_ms end
+    local job = job_to_tell(task)
+    if job then log_start(job, task) end
     task.state = STATE.RUNNING
     task.version = task.version + 1
     task.attempt = task.attempt + 1
@@ -248,6 +256,12 @@ local function take_task(task, entry, choice)
   if not limits_exist and option(task, OPTION.LIMITS) then limits_exist = true end
   local decision = not limits_exist or admission.admit(task, entry)
   if decision == true then choice.tasks[#choice.tasks + 1] = task end
+  -- Writing to a job's log for the first time in a call costs as much as a check.
+  local job = decision == true and job_to_tell(task)
+  if job and not choice.jobs[job] then
+    choice.jobs[job] = true
+    spend_checks(1)
+  end
   -- A task that has to wait for a limit ("parked") is not marked as seen, because the limit may
   -- still let it start later in this call.
   choice.seen[task.id] = decision ~= 'parked'
@@ -569,6 +583,7 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     process = process,
     tasks = {},
     seen = {},
+    jobs = {},
     -- How many ready list entries the claim may read. The extra 25 allow for stale entries, and for
     -- tasks that a limit keeps from starting.
     entries_left = want + 25,

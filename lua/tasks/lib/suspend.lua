@@ -38,6 +38,8 @@ coordq/work/tasks/stored_waits.py builds and parses the stored waits.
 --- @import add_event from lib/event
 --- @import notify_owner from lib/features
 --- @import spend_work, work_left from lib/work
+--- @import log_approval from jobs/lib/log
+--- @import job_of from jobs/lib/members
 --- @import append_entries from journal/lib/entries
 --- @import find_path_through_keys from limits/lib/ordered_cycle
 --- @import is_on_other_shard, send_to_shard from shards/lib/outbox
@@ -45,6 +47,7 @@ coordq/work/tasks/stored_waits.py builds and parses the stored waits.
 --- @import has_checkpoint, save_checkpoint from tasks/lib/checkpoints
 --- @import find_path, load_texts from tasks/lib/cycle
 --- @import make_ready from tasks/lib/make_ready
+--- @import node_request from tasks/lib/node_request
 --- @import change_counter from tasks/lib/queue
 --- @import add_markers from tasks/lib/ready_lists
 --- @import add_flag, enter_state, has_ended, has_flag, option, parse_record from tasks/lib/record
@@ -497,13 +500,27 @@ function waits.note_requests(task, wait)
   return firsts
 end
 
+-- Adds a wait's approval requests to the job's log, unless an earlier wait has left them open.
+local function log_new_requests(task, wait)
+  local earlier = waits.get(task)
+  local is_known = {}
+  for _, condition in ipairs(earlier and earlier.conditions or {}) do
+    if condition.kind == 'approval' then is_known[condition.id .. ' ' .. condition.key] = true end
+  end
+  for _, condition in ipairs(wait.conditions or { wait }) do
+    if condition.kind == 'approval' and not is_known[condition.id .. ' ' .. condition.key] then
+      log_approval(job_of(task), task, condition.key, condition.request)
+    end
+  end
+end
+
 -- Suspends a task after its run has ended. `body` is the wait as JSON, and a `timeout_ms` of 0
 -- means no timeout. Returns "ok" on success, "senseless-wait" if `body` is invalid, or
 -- "dependency-cycle" and the cycle's path.
 function waits.suspend(task, timeout_ms, body)
   local wait = read_wait(body)
   if not wait then return 'senseless-wait' end
-  waits.note_requests(task, wait)
+  if waits.note_requests(task, wait) then log_new_requests(task, wait) end
   local outcome = nil
   -- Remove any links that remain from this task's previous wait for other tasks. Links are
   -- removed in batches, so some may remain if the task was cancelled and then quickly requeued.
@@ -543,6 +560,7 @@ function waits.begin_node(task)
     redis.call('ZADD', KEYS[1] .. 'due', until_ms, DUE.WAIT_TIMEOUT .. task.id)
   end
   write_suspended(task, wait)
+  if wait.kind == 'approval' then log_approval(job_of(task), task, '', node_request(task)) end
   return nil
 end
 

@@ -91,7 +91,9 @@ def test_output_of_another_type_is_a_gap(shard: ShardClient) -> None:
     task_id = shard.enqueue()
     shard.execute("SET", shard.key(f"output:{task_id}"), "junk")
 
-    assert shard.run(read_output("me", [OutputPosition(task_id, 0, "", -1)])) == [("gap", -1, [])]
+    assert shard.run(read_output("me", [OutputPosition(task_id, 0, "", -1)])) == [
+        ("gap", -1, [], 0)
+    ]
 
 
 def test_the_newest_chunk_stays_however_large_it_is(
@@ -103,5 +105,5 @@ def test_the_newest_chunk_stays_however_large_it_is(
 
     shard.run(emit_call(held.key, WriteLabel(1), "", 0, b"1"))
 
-    ((state, _, items),) = shard.run(read_output("me", [OutputPosition(held.id, 0, "", -1)]))
+    ((state, _, items, _),) = shard.run(read_output("me", [OutputPosition(held.id, 0, "", -1)]))
     assert (state, len(items)) == ("r", 1)

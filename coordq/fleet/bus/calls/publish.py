@@ -16,6 +16,7 @@ from coordq.engine.codes import REPLY_FIELD
 from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus.model import Message, OutgoingMessage
+from coordq.work.tasks.origin import Origin
 
 BATCH_MAX: Final = 250
 BATCH_BYTES: Final = 1024 * 1024
@@ -182,8 +183,23 @@ def reply(
         "group": group,
         "question": question,
         "session": session_id,
+        "logged": _reply_for_log(message, kind, sender) if message.job_id else "",
     }
     return named_call("bus/reply", int(shard), args, int)
+
+
+def _reply_for_log(request: Message, kind: str, sender: str) -> bytes:
+    """Returns the place and the envelope with which a reply appears in the stream of its job."""
+    encoded = bodies.encode_message(
+        request.channel,
+        None,
+        sender=sender[: bodies.TEXT_MAX],
+        kind="reply" if kind == "last" else f"reply-{kind}",
+        correlation_id=request.id,
+        tenant=request.tenant,
+        origin=Origin(tenant=request.tenant, job=request.job_id),
+    )
+    return f"{encoded.lane}{encoded.channel} ".encode() + encoded.header
 
 
 def read_replies(streams: Any) -> dict[str, Reply | None]:

@@ -21,6 +21,7 @@ from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
 from coordq.fleet.bus.sessions.model import SessionView, Turn, read_turn, read_view
 from coordq.work.handlers.message_body import plain_body
+from coordq.work.tasks.origin import Origin
 
 ORDERS: Final = ("free", "round-robin")
 TURNS: Final = 1_000
@@ -192,6 +193,9 @@ def answer(
         correlation_id=message.id,
         tenant=message.tenant,
         shard=shard_of(session_id),
+        # The worker sends a listener's result after the handler, so the job cannot be inherited.
+        tenant=message.tenant if message.job_id else None,
+        origin=Origin(tenant=message.tenant, job=message.job_id) if message.job_id else None,
     )
     requester = message.reply_to.partition(":")[2]
     nonce = f"reply:{message.id}:{'' if is_only_answer else digest(plain_body(body))}"

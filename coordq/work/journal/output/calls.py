@@ -11,6 +11,7 @@ from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, BatchCalls, Call
 from coordq.work.journal.model import WriteLabel
 from coordq.work.journal.output.model import OUTPUT_MAX, Chunk
+from coordq.work.tasks.calls.claim import Claim
 
 _WRITE_COST: Final = 6
 """The estimated number of Redis commands that each write costs, in addition to its chunks.
@@ -27,12 +28,20 @@ class OutputPosition(NamedTuple):
     state: str
     spawned: int
     run: str = ""
+    log: int = -1
+    """The shard whose part of a job's log to read, or -1 to read the task's own output."""
+
+    @property
+    def shard(self) -> int:
+        """The shard that has the items."""
+        return shard_of(self.task_id) if self.log < 0 else self.log
 
 
-OutputPage = tuple[str, int, list[bytes]]
-"""One page of a task's output, as (task state, number of spawned children, raw entries).
+OutputPage = tuple[str, int, list[bytes], int]
+"""One page of output, as (task state, number of spawned children, raw entries, `read_us`).
 
-The reader copies the first two values into its `OutputPosition` for the next request.
+The reader copies the first two values into its `OutputPosition` for the next request. No entry is
+missing before the time `read_us`, which is 0 if more entries are already stored.
 """
 
 
@@ -42,6 +51,15 @@ class ChunkWrite(NamedTuple):
     claim_key: str
     label: WriteLabel
     chunks: Sequence[Chunk]
+    author: str = "-"
+    """The result of `author_of`."""
+
+
+def author_of(claim: Claim, agent: str) -> str:
+    """Names the agent that emits, and the job whose log gets a copy. See lua/tasks/emit.lua."""
+    job_id = claim.spec.job_id(claim.id)
+    in_job = f" {job_id} {claim.queue} {claim.name}" if job_id != claim.id else ""
+    return (agent or "-") + in_job
 
 
 def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Call[list[int]]:
@@ -50,9 +68,9 @@ def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Ca
     The reply has one status for each write. Interpret it with `was_written`.
     """
     args: list[Argument] = [OUTPUT_MAX, int(force)]
-    for claim_key, label, chunks in writes:
+    for claim_key, label, chunks, author in writes:
         parts = _parts_of(chunks)
-        args += claim_key, str(label), len(parts)
+        args += claim_key, str(label), author, len(parts)
         for part in parts:
             step, number, body = part[0]
             bodies = b",".join(chunk.body for chunk in part)
@@ -83,7 +101,8 @@ class EmitCalls(BatchCalls[ChunkWrite, int]):
         return sum(len(chunk.body) for chunk in item.chunks)
 
     def redis_cost(self, item: ChunkWrite, previous: ChunkWrite) -> int:
-        return _WRITE_COST + sum(1 if chunk.number else _WRITE_COST for chunk in item.chunks)
+        write_cost = 2 * _WRITE_COST if " " in item.author else _WRITE_COST  # with a job's log
+        return write_cost + sum(1 if chunk.number else _WRITE_COST for chunk in item.chunks)
 
     def one(self, item: ChunkWrite) -> Call[int]:
         return self.many([item]).with_reader(lambda statuses: int(statuses[0]))
@@ -102,7 +121,7 @@ def read_output(
     """
 
     def read(reply: Any) -> list[OutputPage | None]:
-        return [(page[0].decode(), page[1], page[2]) if page else None for page in reply]
+        return [(page[0].decode(), page[1], page[2], page[3]) if page else None for page in reply]
 
     args: tuple[Any, ...] = reply_to, *(field for position in positions for field in position)
-    return Call("tasks/read_output", shard_of(positions[0].task_id), args, read, raw=True)
+    return Call("tasks/read_output", positions[0].shard, args, read, raw=True)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.work.tasks.model import TaskState
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.model import Message
 
 CHUNK_MAX: Final = 64 * 1024
 """The maximum size of one chunk, in bytes of JSON."""
@@ -32,16 +35,18 @@ class Chunk(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutputItem(JSONFields):
-    """An item of `client.tasks.stream`."""
+    """An item of `client.tasks.stream` or `job.stream`."""
 
-    kind: Literal["chunk", "drop", "end"]
+    kind: Literal["chunk", "drop", "end", "start", "message", "approval"]
     """The item type: an emitted value ("chunk"), a retraction ("drop") or the outcome ("end").
 
-    After a "drop", discard the chunks of the same task and step from `index` onward.
+    After a "drop", discard the chunks of the same task and step from `index` onward. Only a
+    job's stream has the kinds "start", "message" and "approval".
     """
     cursor: str
     """The value to pass as `after` to resume the stream after this item."""
     task_id: str
+    """The task that the item is about, or "" for a message."""
     step: str = ""
     """The step that emitted the item, as `<key>#<occurrence>`, or "" outside steps."""
     index: int = 0
@@ -49,3 +54,25 @@ class OutputItem(JSONFields):
     chunk: Any = None
     state: TaskState | None = None
     """The task's final state: succeeded, failed or cancelled. Set only in the last item."""
+    agent: str = ""
+    """The agent that runs the task or has sent the message, or "" if it is not known."""
+    time_ms: int = 0
+    """When Redis stored the item, in milliseconds since 1970. It is 0 for "end"."""
+    name: str = ""
+    """In a job's stream, the name of the task. It is "" in the chunks of the job's first task."""
+    message: Message | None = None
+    """The message, reply or turn of a session."""
+    recipients: tuple[str, ...] | None = None
+    """The participants that a turn is addressed to, if it is not for all of them."""
+    key: str = ""
+    """The key of the approval."""
+    request_id: str = ""
+    """The ID of the approval request."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the fields as plain JSON, without those of a job's stream that are not set."""
+        values = JSONFields.to_json(self)
+        for name in ("name", "message", "recipients", "key", "request_id"):
+            if values[name] in (None, ""):
+                del values[name]
+        return values

@@ -10,8 +10,13 @@ If Redis loses items that were read, the reader drops that task's chunks and rea
 from __future__ import annotations
 
 import asyncio
+import heapq
+import math
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
@@ -22,7 +27,8 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import STATE
 from coordq.engine.loop_local import LoopLocal
 from coordq.errors import InvalidInput, NotFound
-from coordq.work.journal.output.calls import OutputPosition
+from coordq.work.journal.api import get_children
+from coordq.work.journal.output.calls import OutputPage, OutputPosition
 from coordq.work.journal.output.model import OutputItem
 from coordq.work.journal.output.watcher import NextPage, OutputWatcher
 from coordq.work.tasks.model import BY_LETTER, task_not_found
@@ -32,6 +38,8 @@ Watchers = list[LoopLocal[OutputWatcher]]
 _TAIL: Final = 8
 _PART: Final = r"\w{8}\d{1,12}(r\d{1,12})?"
 _CURSOR: Final = re.compile(rf"{_PART}(\.{_PART})*", re.ASCII)
+_CLOCK_WAIT_S: Final = 0.01
+"""The pause between reads while one shard's clock has yet to reach the time of the next item."""
 _STEPS_MAX: Final = 100_000
 """The maximum number of step IDs that a reader remembers for one task.
 
@@ -54,148 +62,243 @@ def _parse_cursor(task_id: str, after: str) -> dict[str, str]:
     return {task_id[-_TAIL:]: "0"} | {part[:_TAIL]: part[_TAIL:] for part in parts}
 
 
-class _StoredItem(NamedTuple):
-    number: int
-    run: str
-    step: str
-    position: int
-    """The index within the step."""
-    chunk: list[Any]
-    """The chunk as the only element, or nothing for a drop."""
+class StoredItem(NamedTuple):
+    """An item that has been fetched, and waits for its turn."""
+
+    time_us: int
+    read: str
+    """The position in its source after this item, as the cursor has it."""
+    fields: dict[str, Any]
+    """The fields of the `OutputItem`, without the cursor and the time."""
 
 
-def _parse_entry(task_id: str, text: bytes) -> list[_StoredItem]:
-    """Returns the items of one write. lua/tasks/emit.lua describes the format."""
-    items: list[_StoredItem] = []
-    with reading(f"The output of task {task_id}", id=task_id):
-        first, run, *parts = read_json(text)
-        for step, start, *chunks in parts:
-            for index, chunk in enumerate([[one] for one in chunks] or [[]], start):
-                items.append(_StoredItem(first + len(items), run, step, index, chunk))
-    return items
+@dataclass(slots=True, eq=False)
+class Source:
+    """A task's output, or one shard's part of a job's log."""
+
+    label: str
+    """The name of its part in the cursor."""
+    position: OutputPosition
+    """The position after the items that have been fetched."""
+    parent: str
+    steps: set[str] | None
+    """The steps that have emitted output, or None unless it was read from the beginning."""
+    items: deque[StoredItem] = field(default_factory=deque)
+    read_us: float = 0
+    """The time before which every item has been fetched."""
+    page: NextPage | None = None
+    hurried_for_us: int = -1
+    """The time of the item for which the source was last asked to answer at once."""
 
 
 class OutputReader:
-    """The read state of one `client.tasks.stream` call."""
+    """The read state of one `client.tasks.stream` call. It merges its sources by time."""
 
     def __init__(self, watchers: Watchers, task_id: str, after: str, *, children: bool) -> None:
         self._watchers = watchers
-        self._root = task_id
+        self.root = task_id
+        self.reads_one_task = not children
         self._cursor = _parse_cursor(task_id, after)
-        self._steps: dict[str, set[str]] = {}
-        """Maps task IDs to the IDs of their steps that have emitted output.
-
-        Only tasks whose output this reader has read from the beginning are included.
-        """
         self._spawned = 0 if children else -1
-        self._tasks: dict[str, OutputPosition] = {}
-        self._parents: dict[str, str] = {}
-        self._pages: dict[str, NextPage] = {}
+        self._sources: dict[str, Source] = {}
         self._is_last_round = False
-        self._add(task_id, task_id)
+        self._first = self._add_task(task_id, task_id)
 
     async def read(self, timeout_s: float | None) -> Iterable[OutputItem]:
-        """Waits for the next page of output from any of the tasks, and returns its items.
+        """Waits for the next pages of output, and returns the items whose turn has come.
 
         The result may be empty, for example after a timeout.
         """
-        if all(position.state not in {"", STATE.RUNNING} for position in self._tasks.values()):
-            # All known tasks have ended. A child task may have been created or requeued since its
-            # state was read, so check once more before ending the stream.
-            unsure = [task for task in self._tasks.values() if task.state != STATE.SUCCEEDED]
-            if self._is_last_round or all(position.task_id == self._root for position in unsure):
-                return [self._end()]
-            self._is_last_round = True
-            for unsure_task in unsure:
-                self._tasks[unsure_task.task_id] = unsure_task._replace(state="")
-                self._pages.pop(unsure_task.task_id, None)
-        for task_id, position in self._tasks.items():
-            if task_id not in self._pages and position.state != STATE.SUCCEEDED:
-                self._pages[task_id] = self._watchers[shard_of(task_id)].get().next_page(position)
-        await asyncio.wait(self._pages.values(), timeout=timeout_s, return_when="FIRST_COMPLETED")
-        done = next((task_id for task_id, page in self._pages.items() if page.done()), None)
-        return () if done is None else await self._take_page(done)
+        if not any(source.items for source in self._sources.values()) and (
+            end := await self._find_end()
+        ):
+            return [end]
+        is_clock_behind = self._request_pages()
+        pages = {source: source.page for source in self._sources.values() if source.page}
+        await asyncio.wait(pages.values(), timeout=timeout_s, return_when="FIRST_COMPLETED")
+        for source, page in pages.items():
+            if page.done():
+                source.page = None
+                await self._take_page(source, page.result())
+        if is_clock_behind:
+            await asyncio.sleep(_CLOCK_WAIT_S)
+        return self._merge()
 
-    def _add(self, task_id: str, parent: str) -> None:
-        if task_id in self._tasks:
-            return
-        read, _, run = self._cursor.get(task_id[-_TAIL:], "0").partition("r")
-        self._tasks[task_id] = OutputPosition(task_id, int(read), "", self._spawned, run)
-        self._parents[task_id] = parent
-        if read == "0":
-            self._steps[task_id] = set()
+    def _request_pages(self) -> bool:
+        """Requests the missing pages. Returns whether an item is held up for the second time."""
+        heads = [source.items[0].time_us for source in self._sources.values() if source.items]
+        next_us = min(heads, default=-1)
+        is_repeat = False
+        for source in self._sources.values():
+            position = source.position
+            if source.items or position.state == STATE.SUCCEEDED:
+                continue
+            if position.state and self._complete_until(source) <= next_us:
+                # It may have an earlier item. Without a state, Redis answers even if it has none.
+                source.position = position._replace(state="")
+                source.page = None
+                is_repeat |= source.hurried_for_us == next_us
+                source.hurried_for_us = next_us
+            if source.page is None:
+                source.page = self._watchers[position.shard].get().next_page(source.position)
+        return is_repeat
 
-    async def _take_page(self, task_id: str) -> Iterable[OutputItem]:
-        before = self._tasks[task_id]
-        page = self._pages.pop(task_id).result()
+    def _complete_until(self, source: Source) -> float:
+        """Returns the time before which a source is taken to have no further item."""
+        # Asking every descendant again for each live item would cost too much.
+        return math.inf if source.read_us else 0
+
+    def _merge(self) -> Iterator[OutputItem]:
+        """Yields the fetched items by time, until a source that has none might have the next."""
+        sources = list(self._sources.values())
+        drained = (self._complete_until(source) for source in sources if not source.items)
+        until_us = min(drained, default=math.inf)
+        heads = sorted((one.items[0].time_us, at) for at, one in enumerate(sources) if one.items)
+        while heads and heads[0][0] < until_us:
+            _, at = heapq.heappop(heads)
+            source = sources[at]
+            time_us, self._cursor[source.label], fields = source.items.popleft()
+            if source.items:
+                heapq.heappush(heads, (source.items[0].time_us, at))
+            else:
+                until_us = min(until_us, self._complete_until(source))
+            yield OutputItem(cursor=self._cursor_text(), time_ms=time_us // 1000, **fields)
+
+    def _add_task(self, task_id: str, parent: str) -> Source:
+        return self._add(task_id, task_id[-_TAIL:], parent)
+
+    def _add(self, task_id: str, label: str, parent: str, log: int = -1) -> Source:
+        name = task_id if log < 0 else label
+        if name not in self._sources:
+            read, _, run = self._cursor.get(label, "0").partition("r")
+            position = OutputPosition(task_id, int(read), "", self._spawned, run, log)
+            steps: set[str] | None = set() if read == "0" and log < 0 else None
+            self._sources[name] = Source(label, position, parent, steps)
+        return self._sources[name]
+
+    async def _take_page(self, source: Source, page: OutputPage | Exception) -> None:
         if isinstance(page, Exception):
             raise page.with_traceback(None)
-        state, spawned, texts = page
-        if state == "missing" and task_id == self._root:
-            watcher = self._watchers[shard_of(task_id)].get()
-            raise await watcher.explain_missing(task_not_found(task_id))
+        before = source.position
+        task_id = before.task_id
+        watcher = self._watchers[before.shard].get()
+        state, spawned, texts, source.read_us = page
+        if state == "missing" and source is self._first:
+            state = await self._state_of_missing_root()
         if state == "undone":
-            return self._start_again(task_id)
+            self._start_again(source)
+            return
         if state in {"gap", "deleted"}:
-            raise _lost(task_id, is_deleted=state == "deleted")
+            raise self._lost(task_id, is_deleted=state == "deleted")
         if spawned != before.spawned:
-            for child in await self._watchers[shard_of(task_id)].get().children(task_id):
-                self._add(child, task_id)
+            for child in (await watcher.query(partial(get_children, task_id=task_id))).values():
+                self._add_task(child, task_id)
         if texts or state == STATE.RUNNING:
             self._is_last_round = False
-        self._tasks[task_id] = before._replace(state=state, spawned=spawned)
-        items = (item for text in texts for item in _parse_entry(task_id, text))
-        return (self._item(task_id, item) for item in items if item.number > before.read)
+        source.position = before._replace(state=state, spawned=spawned)
+        for text in texts:
+            await self._take_entry(source, text)
 
-    def _start_again(self, task_id: str) -> Iterator[OutputItem]:
-        """Yields "drop" items that retract all output read from a task, and restarts reading.
+    async def _take_entry(self, source: Source, text: bytes) -> None:
+        """Adds the new items of one write. lua/tasks/emit.lua describes the format."""
+        position = source.position
+        items, _, about = text.partition(b"\n")
+        stamp, _, about = about.partition(b" ")
+        with reading(f"The output of task {position.task_id}", id=position.task_id):
+            time_us = int(stamp or 0)
+            first, run, *parts = read_json(items)
+            shared = await self._describe(source, about)
+            listed = [shared | chunk for part in parts for chunk in _chunks_of(*part)] or [shared]
+            for number, fields in enumerate(listed, first):
+                if number > position.read:
+                    source.items.append(StoredItem(time_us, f"{number}r{run}", fields))
+            source.position = position._replace(read=first + len(listed) - 1, run=run)
+        if source.steps is not None:
+            source.steps.update(str(part[0]) for part in parts)
+            if len(source.steps) > _STEPS_MAX:
+                source.steps = None
+
+    async def _describe(self, source: Source, about: bytes) -> dict[str, Any]:
+        """Returns the fields that the items of an entry share. `about` lacks the entry's time."""
+        agent = "" if about == b"-" else about.decode()
+        return {"kind": "chunk", "task_id": source.position.task_id, "agent": agent}
+
+    async def _state_of_missing_root(self) -> str:
+        """Raises TaskNotFound, since nothing can be read without the task."""
+        shard = shard_of(self.root)
+        error = task_not_found(self.root)
+        watcher = self._watchers[shard].get()
+        raise await watcher.query(lambda engine: engine.explain_missing(shard, error))
+
+    def _start_again(self, source: Source) -> None:
+        """Adds "drop" items that retract all output read from a task, and restarts reading.
 
         This is needed when Redis has lost output, because the reader cannot tell which chunks are
         gone.
         """
-        if task_id not in self._steps:
+        task_id = source.position.task_id
+        if source.steps is None:
             raise NotFound(
                 f"Output of task {task_id} that was read before is no longer stored, as after a "
                 "failover in which Redis has lost writes. Discard it, and read without a cursor.",
                 code="output-lost",
                 id=task_id,
             )
-        self._tasks[task_id] = OutputPosition(task_id, 0, "", self._spawned)
-        steps = self._steps[task_id]
-        while steps:
-            step = steps.pop()
+        source.position = OutputPosition(task_id, 0, "", self._spawned)
+        while source.steps:
+            drop = {"kind": "drop", "task_id": task_id, "step": source.steps.pop()}
             # Each "drop" item retracts the output of one step. Reset the cursor only with the last
             # of these items, or a reader that resumed from an earlier item would miss the remaining
             # ones.
-            if not steps:
-                self._cursor[task_id[-_TAIL:]] = "0"
-            yield OutputItem("drop", self._cursor_text(), task_id, step)
+            read = self._cursor[source.label] if source.steps else "0"
+            source.items.append(StoredItem(0, read, drop))
 
-    def _item(self, task_id: str, item: _StoredItem) -> OutputItem:
-        number, run, step, index, chunk = item
-        self._tasks[task_id] = self._tasks[task_id]._replace(read=number, run=run)
-        self._cursor[task_id[-_TAIL:]] = f"{number}r{run}"
-        if (steps := self._steps.get(task_id)) is not None:
-            steps.add(str(step))
-            if len(steps) > _STEPS_MAX:
-                del self._steps[task_id]
-        kind: Final = "chunk" if chunk else "drop"
-        return OutputItem(kind, self._cursor_text(), task_id, step, index, *chunk)
-
-    def _end(self) -> OutputItem:
-        for position in self._tasks.values():
+    async def _find_end(self) -> OutputItem | None:
+        """Returns the last item if all tasks have ended."""
+        sources = self._sources.values()
+        if any(source.position.state in {"", STATE.RUNNING} for source in sources):
+            return None
+        # All known tasks have ended. A child task may have been created or requeued since its state
+        # was read, so check once more before ending the stream.
+        unsure = [source for source in sources if source.position.state != STATE.SUCCEEDED]
+        if not self._is_last_round and any(source is not self._first for source in unsure):
+            self._is_last_round = True
+            for source in unsure:
+                source.position = source.position._replace(state="")
+                source.page = None
+            return None
+        for source in sources:
             # Report a missing task's output as lost only if the task is known to have existed:
             # either some of its output was read, or its parent succeeded. A failed or cancelled
             # parent may never have created the child.
-            parent = self._tasks[self._parents[position.task_id]]
-            has_existed = position.read or parent.state == STATE.SUCCEEDED
-            if position.state == "missing" and has_existed:
-                raise _lost(position.task_id)
-        state = BY_LETTER[self._tasks[self._root].state]
-        return OutputItem("end", self._cursor_text(), self._root, state=state)
+            parent = self._sources[source.parent].position
+            has_existed = source.position.read or parent.state == STATE.SUCCEEDED
+            if source.position.state == "missing" and has_existed:
+                raise self._lost(source.position.task_id)
+        state = BY_LETTER[self._first.position.state]
+        return OutputItem("end", self._cursor_text(), self.root, state=state)
 
     def _cursor_text(self) -> str:
         return ".".join(f"{tail}{read}" for tail, read in self._cursor.items())
+
+    def _lost(self, task_id: str, *, is_deleted: bool = False) -> NotFound:
+        why = (
+            "Redis was nearly full"
+            if is_deleted
+            else "it was more than a task keeps, or has expired"
+        )
+        return NotFound(
+            f"Output of task {task_id} is no longer stored: {why}. Use the task's result instead.",
+            code="output-lost",
+            id=task_id,
+        )
+
+
+def _chunks_of(step: str, start: int, *chunks: Any) -> list[dict[str, Any]]:
+    """Returns the fields of the items in one part of a write. A part without chunks is a drop."""
+    if not chunks:
+        return [{"kind": "drop", "step": step, "index": start}]
+    return [{"step": step, "index": at, "chunk": one} for at, one in enumerate(chunks, start)]
 
 
 async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> bool:
@@ -206,12 +309,3 @@ async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> boo
     # Start after the marker that may follow the last item. See lua/tasks/lib/output_readers.lua.
     start = f"{int(items_read) + 1}-1"
     return bool(await engine.execute(shard, "XRANGE", key, start, "+", "COUNT", 1))
-
-
-def _lost(task_id: str, *, is_deleted: bool = False) -> NotFound:
-    why = "Redis was nearly full" if is_deleted else "it was more than a task keeps, or has expired"
-    return NotFound(
-        f"Output of task {task_id} is no longer stored: {why}. Use the task's result instead.",
-        code="output-lost",
-        id=task_id,
-    )

@@ -43,25 +43,18 @@ class AsyncOutputStreams:
         self._engine = engine
         self._runner = AsyncLoopRunner()
         make = partial(OutputWatcher, engine.address, engine.redis_timeout_s, engine.loss_detector)
-        self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
+        self.watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
 
-    def read(
-        self, task_id: str, after: str, timeout: float | None, *, children: bool
-    ) -> AsyncIterator[OutputItem]:
-        """Validates the cursor immediately, and returns an iterator over the items after it."""
-        reader = OutputReader(self._watchers, task_id, after, children=children)
-        return self._items(reader, task_id, timeout, children=children)
-
-    async def _items(
-        self, reader: OutputReader, task_id: str, timeout: float | None, *, children: bool
-    ) -> AsyncIterator[OutputItem]:
+    async def read(self, reader: OutputReader, timeout: float | None) -> AsyncIterator[OutputItem]:
+        """Yields the items of a reader that uses these `watchers`."""
+        task_id = reader.root
         await check_may_block(self._engine, "task", task_id)
         began = monotonic()
         recorder = new_cycle_detector(self._engine, FOLLOWING)
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
             if left_s is not None and left_s <= 0:
-                if children or not await self._has_ended(task_id):
+                if not reader.reads_one_task or not await self._has_ended(task_id):
                     raise TASKS.too_late(task_id, timeout or 0)
                 left_s = ENDED_READ_S
             if recorder is not None:
@@ -82,5 +75,5 @@ class AsyncOutputStreams:
     async def close(self) -> None:
         """Closes the connections. Active readers get ClientClosed."""
         await self._runner.close(
-            lambda: asyncio.gather(*(watcher.close() for watcher in self._watchers))
+            lambda: asyncio.gather(*(watcher.close() for watcher in self.watchers))
         )

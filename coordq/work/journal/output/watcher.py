@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from typing import Any, Final
 from uuid import uuid4
@@ -34,8 +34,7 @@ from coordq.engine.call import BLOCK_S, Argument
 from coordq.engine.codes import STATE
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import ClientClosed, NotFound
-from coordq.work.journal.api import get_children
+from coordq.errors import ClientClosed
 from coordq.work.journal.output.calls import OutputPage, OutputPosition, read_output
 
 POSITIONS_PER_CALL: Final = 50
@@ -98,21 +97,13 @@ class OutputWatcher:
 
     def _is_active(self, position: OutputPosition) -> bool:
         """Returns whether `_listen` reads the output at this position."""
-        has_begun = position.state == STATE.RUNNING and position.read > 0
+        has_begun = position.state == STATE.RUNNING and position.read > 0 and position.log < 0
         return has_begun and position.task_id in self._active
 
-    async def children(self, task_id: str) -> Iterable[str]:
-        """Returns the ids of a task's children, without opening another connection."""
+    async def query[T](self, read: Callable[[AsyncEngine], Awaitable[T]]) -> T:
+        """Runs a reader's other query between two reads, to avoid opening another connection."""
         async with self._reading:
-            return (await get_children(self._engine, task_id)).values()
-
-    async def explain_missing(self, error: NotFound) -> NotFound:
-        """Adds an explanation to a NotFound error if Redis is known to have lost data.
-
-        Waits for the current read to finish, to avoid opening another connection.
-        """
-        async with self._reading:
-            return await self._engine.explain_missing(self._shard, error)
+            return await read(self._engine)
 
     def _read_soon(self, positions: Iterable[OutputPosition]) -> None:
         self._due.update(dict.fromkeys(positions))
@@ -191,14 +182,16 @@ class OutputWatcher:
     def _take_entries(self, position: OutputPosition, entries: list[Any]) -> None:
         """Gives a reader the entries that XREAD has found after its position."""
         new = [one for one in entries if int(one[0].partition(b"-")[0]) > position.read]
-        texts = [fields[1] for _, fields in new]
+        # An entry has the fields `items` and `about`. A marker has only an empty `items`.
+        texts = [b"\n".join(fields[1::2]) for _, fields in new]
         if not texts:
             return
         expected = f'[{position.read + 1},"{position.run}"'.encode()
         # Anything unusual is left to the script: a gap, another run, or an empty entry, which says
         # that the task has ended or has spawned a child.
         if texts[0].startswith(expected) and all(texts):
-            self._resolve(position, (STATE.RUNNING, position.spawned, texts))
+            # XREAD does not tell the time, so the page is only known to be complete at some time.
+            self._resolve(position, (STATE.RUNNING, position.spawned, texts, 1))
             if position.task_id in self._active:
                 self._active[position.task_id] = monotonic()
         else:

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.untrusted_data import check_shape, read_int, read_ms
+from coordq.engine.codes import OPTION
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.options.spec import TaskSpec, read_spec
 
@@ -50,7 +51,7 @@ def failure_as_error(failure: AttemptFailure) -> dict[str, Any]:
 class TaskSummary(JSONFields):
     """A task that has ended, without its arguments and its result."""
 
-    JSON_HIDDEN: ClassVar = ("spec",)
+    JSON_HIDDEN: ClassVar = ("spec", "had_output")
     JSON_PROPERTIES: ClassVar = ("name", "queue", "tenant", "job_id", "created_ms")
 
     id: str
@@ -69,6 +70,8 @@ class TaskSummary(JSONFields):
     release: str | None
     errors: tuple[AttemptFailure, ...]
     """The task's latest 25 errors, oldest first."""
+    had_output: bool = False
+    """Whether the task has emitted output. It is set only for the first task of a job."""
 
     @property
     def name(self) -> str:
@@ -159,6 +162,7 @@ def read_summary(task_id: str, line: str) -> TaskSummary:
         worker=None if worker == "-" else worker,
         release=None if release == "-" else release,
         errors=tuple(map(_read_failure, check_shape(read_json(errors), [dict]))),
+        had_output=f" {OPTION.HAD_OUTPUT}=" in spec,
     )
 
 

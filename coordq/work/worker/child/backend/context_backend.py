@@ -42,7 +42,7 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.jobs.keys import call_holder
 from coordq.work.journal import calls as journal
 from coordq.work.journal.model import Entry, WriteLabel, WritesLost
-from coordq.work.journal.output.calls import ChunkWrite
+from coordq.work.journal.output.calls import ChunkWrite, author_of
 from coordq.work.journal.output.model import Chunk
 from coordq.work.journal.output.sender import ChunkSender
 from coordq.work.replay.context_protocols import SpawnRequest, SpawnWrite
@@ -185,11 +185,13 @@ class ContextBackend:
         """Clears a task's held state, because the code now matches its journal."""
         await self._send(held.end_hold(claim.key))
 
-    async def emit(self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+    async def emit(
+        self, claim: Claim, label: WriteLabel, page: Sequence[Chunk], agent: str, /
+    ) -> None:
         """Stores chunks of streamed output, batched with the chunks of other runs."""
 
         async def send(label_with_spending: WriteLabel) -> bool:
-            write = ChunkWrite(claim.key, label_with_spending, page)
+            write = ChunkWrite(claim.key, label_with_spending, page, author_of(claim, agent))
             return journal.was_written(await self._chunk_sender.send(write))
 
         if not await self._send_write(claim, label, send):
