@@ -20,6 +20,11 @@ lock_scope = asyncio.get_running_loop
 """Returns the scope in which a `Lock` is valid, which is the running event loop."""
 
 
+async def wait_until_done(future: Future[Any], timeout_s: float) -> None:
+    """Waits a limited time for another thread's future, and ignores its outcome."""
+    await asyncio.wait([asyncio.wrap_future(future)], timeout=timeout_s)
+
+
 async def result_of[R](future: Future[R]) -> R:
     """Awaits another thread's future, and propagates cancellation to it.
 

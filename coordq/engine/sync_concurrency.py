@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Hashable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError, Future, wait
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
@@ -54,6 +54,11 @@ def time_limit(_seconds: float) -> AbstractContextManager[None]:
 def run_in_thread[R](function: Callable[[], R]) -> R:
     """Calls `function` directly. Sync code is allowed to block, so no other thread is needed."""
     return function()
+
+
+def wait_until_done(future: Future[None], timeout_s: float) -> None:
+    """Waits a limited time for another thread's future, and ignores its outcome."""
+    wait([future], timeout_s)
 
 
 def result_of[R](future: Future[R]) -> R:

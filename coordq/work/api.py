@@ -50,6 +50,7 @@ from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.earlier_output import flush_earlier_output
 from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
@@ -217,6 +218,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> AsyncTaskHandle[Any]:
         if "depends_on" in options:
             options = with_parent_ids(options)
+        await flush_earlier_output()
         resolved = await self._catalog.resolve(name, options)
         with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
             if "depends_on" in options:
@@ -575,11 +577,15 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await save_files(self._engine, queries.check_task_id(task_id), folder)
 
     async def children(self, task_id: Id) -> dict[str, str]:
-        """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
-        with features.loading:
-            from coordq.work.journal.api import get_children
+        """Returns the ids of the tasks that a task has spawned, by key and in order.
 
-        return await get_children(self._engine, queries.check_task_id(task_id))
+        Raises:
+            TaskNotFound: There is no such task, or it has expired.
+        """
+        with features.loading:
+            from coordq.work.journal.api import get_children_in_order
+
+        return await get_children_in_order(self._engine, queries.check_task_id(task_id))
 
     async def budgets(self, task_id: Id) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, outermost first. Raises TaskNotFound."""

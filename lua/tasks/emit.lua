@@ -9,7 +9,7 @@ ARGV[3...] writes  batches of chunks, each from one run. Send at most about 70 b
                    500 chunks and 256 KiB in total. Each batch has:
          member    the run's claim, "id|fence"
          label     the label by which lost and repeated writes are detected; see journal/lib/writes
-         author    "<agent>" for the first task of a job, and otherwise "<agent> <job> <queue> <name>"
+         author    "<agent>" for the first task of a job, and otherwise "<agent> <job> <spec>"
          amount    how many parts follow, each with the next five values. A part is one chunk, or
                    several chunks of a step in sequence
          step      the id of the step as a JSON string, which is empty outside steps

@@ -37,6 +37,8 @@ or spawns a child. Subscribing is a write, so a read-only Redis user has to poll
 -- reads, so a small number keeps the reply from growing far beyond LENGTH.PAGE.
 -- With fewer than four, a read could find only two markers and an entry that was already read.
 local SLICE = 4
+-- A job's log has no markers, but its messages can be much larger than chunks.
+local LOG_SLICE = 2
 -- The maximum number of XRANGE calls for one reader position.
 local SLICES_MAX = 64
 local READERS_TTL_MS = 60000
@@ -49,11 +51,11 @@ if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
 
 -- Returns the entries from the one that has the item `position` on, as {last item, items}. Also
 -- returns whether they reach the end of the output. Returns nil if the key has another type.
-local function read_entries(key, position)
+local function read_entries(key, position, slice_size)
   local entries = {}
   local start = string.format('%d', position)
   for _ = 1, SLICES_MAX do
-    local slice = redis.pcall('XRANGE', key, start, '+', 'COUNT', SLICE)
+    local slice = redis.pcall('XRANGE', key, start, '+', 'COUNT', slice_size)
     if slice.err then return nil end
     for _, entry in ipairs(slice) do
       local last, items = tonumber(string.match(entry[1], '^%d+')), entry[2][2]
@@ -64,7 +66,7 @@ local function read_entries(key, position)
       bytes_left = bytes_left - #items - #about - 128
       start = '(' .. entry[1]
     end
-    if #slice < SLICE then return entries, true end
+    if #slice < slice_size then return entries, true end
     if bytes_left <= 0 then break end
   end
   return entries, false
@@ -81,8 +83,8 @@ local function problem_at(position, run, entry)
 end
 
 -- Returns a state, the entries after `position`, and whether they reach the end of the stream.
-local function read_new_items(key, position, run)
-  local entries, is_complete = read_entries(key, position)
+local function read_new_items(key, position, run, slice_size)
+  local entries, is_complete = read_entries(key, position, slice_size)
   local problem = not entries and 'gap' or problem_at(position, run, entries[1])
   if problem then return problem, {} end
   local items = {}
@@ -95,7 +97,8 @@ end
 -- Like read_new_items, but for a task's output. The state tells whether the task has ended.
 local function read_task_items(task, position, run)
   if has_flag(task, FLAG.OUTPUT_DELETED) then return 'deleted', {} end
-  local state, items, is_complete = read_new_items(KEYS[1] .. 'output:' .. task.id, position, run)
+  local state, items, is_complete =
+    read_new_items(KEYS[1] .. 'output:' .. task.id, position, run, SLICE)
   if state ~= STATE.RUNNING then return state, items end
   local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
@@ -122,7 +125,8 @@ local function read_page(id, position, known_state, known_spawned, run, is_log)
   local items = {}
   local is_complete = true
   if is_log then
-    state, items, is_complete = read_new_items(KEYS[1] .. 'job-log:' .. id, position, run)
+    state, items, is_complete =
+      read_new_items(KEYS[1] .. 'job-log:' .. id, position, run, LOG_SLICE)
   elseif task then
     state, items, is_complete = read_task_items(task, position, run)
     local is_lost = state == 'gap' or state == 'undone' or state == 'deleted'

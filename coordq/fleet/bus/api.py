@@ -58,6 +58,7 @@ from coordq.fleet.topology.access import AccessView
 from coordq.work.handlers.repeats import Outgoing, may_be_in_task, outgoing
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.question_cycle import order_resource
+from coordq.work.tasks.earlier_output import flush_earlier_output
 from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.results.cycle_detector import CycleDetector
 
@@ -179,6 +180,7 @@ class AsyncBusAPI(AsyncAPIBase):
         if topology_check.needs_topology_check(topic, envelope):
             envelope = await self._check_topology(topology_check.allowed, topic, envelope)
         await pass_on_budgets(self._engine)
+        await flush_earlier_output()
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, self._with_origin(envelope))
             add_to_span([message])
@@ -215,6 +217,7 @@ class AsyncBusAPI(AsyncAPIBase):
         if topology_check.any_needs_check(items, envelope):
             items = await self._check_topology(topology_check.all_allowed, items, envelope)
         await pass_on_budgets(self._engine)
+        await flush_earlier_output()
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, self._with_origin(envelope))
             add_to_span(messages)

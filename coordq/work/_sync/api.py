@@ -42,6 +42,7 @@ from coordq.errors import (
 from coordq.work.handlers.repeats import describe_task, outgoing, repeated_task
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
+from coordq.work.tasks._sync.earlier_output import flush_earlier_output
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import claim, enqueue, queries
@@ -215,6 +216,7 @@ class TasksAPI(APIBase):
     ) -> TaskHandle[Any]:
         if "depends_on" in options:
             options = with_parent_ids(options)
+        flush_earlier_output()
         resolved = self._catalog.resolve(name, options)
         with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
             if "depends_on" in options:
@@ -573,11 +575,15 @@ class TasksAPI(APIBase):
         return save_files(self._engine, queries.check_task_id(task_id), folder)
 
     def children(self, task_id: Id) -> dict[str, str]:
-        """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
-        with features.loading:
-            from coordq.work.journal._sync.api import get_children
+        """Returns the ids of the tasks that a task has spawned, by key and in order.
 
-        return get_children(self._engine, queries.check_task_id(task_id))
+        Raises:
+            TaskNotFound: There is no such task, or it has expired.
+        """
+        with features.loading:
+            from coordq.work.journal._sync.api import get_children_in_order
+
+        return get_children_in_order(self._engine, queries.check_task_id(task_id))
 
     def budgets(self, task_id: Id) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, outermost first. Raises TaskNotFound."""

@@ -40,6 +40,7 @@ from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.earlier_output import flush_earlier_output
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.options.model import DEFAULTS
 from coordq.work.tasks.options.values import to_seconds
@@ -174,6 +175,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         check_choice("on_full", on_full, ON_FULL)
         timeout_s = to_seconds("on_full_timeout", on_full_timeout)
         compiled = to_compiled(flow, self._shards)
+        await flush_earlier_output()
         with tracing.sending("run_flow", compiled.name) as note:
             origin = Origin.of_caller(self._namespace)
             nodes = await prepare_nodes(self._engine, compiled.nodes, origin)

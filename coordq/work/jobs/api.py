@@ -20,7 +20,6 @@ from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs.cost import Bill, CostField, check_fields
 from coordq.work.jobs.members import read_status
 from coordq.work.jobs.model import JobStatus
-from coordq.work.tasks import operations
 from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
@@ -81,6 +80,7 @@ class AsyncJob:
             by: How to group the cost: any of "agent", "task", "model" and "tenant".
         """
         return await bills.cost_of_job(self._engine, self.id, check_fields(by))
+
     def stream(
         self, *, after: str | None = None, timeout: Duration | None = None
     ) -> AsyncIterator[OutputItem]:

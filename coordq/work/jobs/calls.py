@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
-from typing import NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call, as_dict
@@ -39,6 +38,8 @@ def get_bills(shard: int, names: Sequence[str]) -> Call[BillParts]:
 def delete_bills(shard: int, tenant: str, names: Sequence[str]) -> Call[int]:
     """Deletes one shard's parts of the named bills: only those of `tenant`, unless that is ""."""
     return Call("jobs/delete_bills", shard, (tenant, *names), int)
+
+
 class JobActivity(NamedTuple):
     """What one shard knows of a job. See lua/bus/get_job_activity.lua for the fields."""
 

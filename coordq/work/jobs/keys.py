@@ -26,6 +26,8 @@ def bills(root: str, kind: str) -> str:
 def call_holder(root: str, holder: str) -> str:
     """The expiring STRING that shows that a listener's model call is alive. Shard 0 only."""
     return f"{root}call-holder:{holder}"
+
+
 def job_log(root: str, job_id: str) -> str:
     """The STREAM of a job's chunks, messages, starts and approvals. See lua/jobs/lib/log.lua."""
     return f"{root}job-log:{job_id}"

@@ -120,10 +120,11 @@ class JobReader(OutputReader):
         spec = read_spec(spec_line.encode())
         if agent == "-":
             agent = await self._agent_of(task_id, spec)
-        fields = {"kind": kind, "task_id": task_id, "name": spec.name, "agent": agent}
+        fields = {"kind": "chunk" if kind == "output" else kind, "task_id": task_id, "agent": agent}
+        fields |= {"name": spec.name, "tenant": spec.tenant}
         if kind == "approval":
             fields["key"], fields["request_id"] = read_json(details)
-        return fields | {"kind": "chunk"} if kind == "output" else fields
+        return fields
 
     async def _agent_of(self, task_id: str, spec: TaskSpec) -> str:
         """Returns the agent that workers choose for a task. Redis does not know it at a claim."""
@@ -173,4 +174,4 @@ def _describe_message(details: bytes) -> dict[str, Any]:
     # "*" stands for all participants. "-" marks an answer, which only its asker gets.
     recipients = None if names == ["*"] else tuple(name for name in names if name != "-")
     about = {"agent": message.sender, "message": message, "recipients": recipients}
-    return {"kind": "message", "task_id": ""} | about
+    return {"kind": "message", "task_id": "", "tenant": message.tenant} | about

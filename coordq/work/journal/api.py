@@ -5,14 +5,18 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.scan import scan_pairs
+from coordq.errors import NotFound, UnrecognizedData
 from coordq.work.journal.calls import read_page, reading_journal
 from coordq.work.journal.model import (
     FAILED,
+    SPAWN,
     SUCCEEDED,
     WAIT,
     Entry,
@@ -103,3 +107,15 @@ async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
         children = {key: children[key] for key in children.keys() - dropped}
     children = {re.sub(rf"{REWIND_MARK}\d+$", "", key): children[key] for key in sorted(children)}
     return {key: children[key] for key in sorted(children, key=lambda key: (len(key), key))}
+
+
+async def get_children_in_order(engine: AsyncEngine, task_id: str) -> dict[str, str]:
+    """Like `get_children`, but in the order of the spawns, as far as the journal has them."""
+    children = await get_children(engine, task_id)
+    places: dict[str, int] = {}
+    # A nearly full Redis deletes the journals of succeeded tasks.
+    with suppress(NotFound, UnrecognizedData), reading_journal(task_id):
+        for entry in await get_entries(engine, task_id) if len(children) > 1 else ():
+            if entry.kind == SPAWN and entry.status == SUCCEEDED:
+                places.setdefault(read_json(entry.body)["id"], len(places))
+    return dict(sorted(children.items(), key=lambda child: places.get(child[1], len(places))))

@@ -14,7 +14,9 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextvars import Context
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordq.base import clock
@@ -162,11 +164,18 @@ class RunWriter:
         """Adds a chunk to the buffer. Call `drain` or `flush_chunks` next."""
         self._chunks.append(chunk)
         self._chunk_bytes += len(chunk.body)
+        if self._claim.flush_output is None:
+            self._claim.flush_output = partial(self._flush_from_thread, asyncio.get_running_loop())
         is_sending = self._chunk_sender is not None and not self._chunk_sender.done()
         if not is_sending and self._backend.buffers_chunks:
             # Use an empty `contextvars` context, or the sender would count as an asyncio task that
             # the handler has started.
             self._chunk_sender = Context().run(self._background.start, self._send_in_batches())
+
+    def _flush_from_thread(self, loop: asyncio.AbstractEventLoop) -> Future[None]:
+        return Context().run(
+            asyncio.run_coroutine_threadsafe, self._try_to(self.flush_chunks), loop
+        )
 
     async def drain(self) -> None:
         """Waits for Redis if the buffer is full. Raises if the chunks cannot be stored."""
@@ -207,6 +216,7 @@ class RunWriter:
         With `sends_entries`, the remaining entries are sent too.
         """
         self._background.cancel()
+        self._claim.flush_output = None
         if not (self._chunks or sends_entries) or not may_write:
             return
         # Write from a separate asyncio task. A write that finds the claim lost cancels the asyncio
@@ -246,6 +256,8 @@ class RunWriter:
             del self._chunks[: len(page)]
             self._chunk_bytes -= sum(map(_size_of, page))
             self._stored_chunk_count += len(page)
+        if not self._chunks:
+            self._claim.flush_output = None
 
 
 def _size_of(chunk: Chunk) -> int:

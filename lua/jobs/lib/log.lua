@@ -6,7 +6,7 @@ Each shard logs its own part, atomically with the event, and readers merge the p
 STREAM job-log:<job> has the format of a task's output (see tasks/emit), so tasks/read_output reads
 both. Only an entry of chunks has parts in `items`. The field `about` is
 "<time_us> <agent> <kind> <task ID> <spec>", followed by the lines below. <agent> is "-" if readers
-have to look it up, and <spec> has the task's queue, name and requirement.
+have to look it up, and <spec> has the task's queue, name, tenant and requirement.
 
   output    a copy of one write of chunks, since a task's output may expire long before its job
   start     the first run of a task
@@ -83,8 +83,10 @@ end
 
 local function log_task(job, task, kind, details)
   local spec = task.queue .. ' ' .. task.name
-  local requirement = option(task, OPTION.REQUIREMENT)
-  if requirement then spec = spec .. ' ' .. OPTION.REQUIREMENT .. '=' .. requirement end
+  for _, letter in ipairs({ OPTION.TENANT, OPTION.REQUIREMENT }) do
+    local value = option(task, letter)
+    if value then spec = spec .. ' ' .. letter .. '=' .. value end
+  end
   append(job, 1, '', '- ' .. kind .. ' ' .. task.id .. ' ' .. spec .. details)
 end
 

@@ -29,7 +29,7 @@ from coordq.interfaces.checks.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.jobs.bills import delete_bills_of_tenant
-from coordq.work.jobs.calls import BILLS_PAGE
+from coordq.work.jobs.calls import BILLS_PAGE, expire_logs, get_activity
 from coordq.work.jobs.spending import MODELS_MAX, Amount, RunSpending
 from coordq.work.journal import run_cache_calls as run_cache
 from coordq.work.limits import step_calls
@@ -194,6 +194,7 @@ async def durable_task(run: ScenarioRun) -> None:
     await run.client.engine.run(set_cap(task.id, 2e6))
     await run.work(durable)
     _ = [item async for item in task.stream(children=True)]
+    _ = [item async for item in (await run.client.jobs.get(task.id)).stream()]
     await run.client.tasks.logs(task.id)
     await run.client.tasks.preview_retry(task.id, from_step="step-0")
     await run.client.tasks.retry(task.id, from_step="step-0")
@@ -218,6 +219,7 @@ async def large_job(run: ScenarioRun) -> None:
     job = await run.client.jobs.get(task.id)
     await job.why()
     await job.approvals()
+    await run.call(get_activity(0, job.id))
     await job.cancel()
 
 
@@ -279,6 +281,7 @@ async def full_redis(run: ScenarioRun) -> None:
     for one in await run.claim(f"{run.name}/0.0:a"):
         await run.call(finish(0, [TaskOutcome("succeeded", one.id, one.fence, b"1")]))
     await engine.run(trim_results(0))
+    await engine.run(expire_logs(0))
     await engine.execute(0, "CONFIG", "SET", "maxmemory", "1")
     try:
         while (await engine.run(make_room(0))).has_deleted:

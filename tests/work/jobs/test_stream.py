@@ -48,7 +48,7 @@ async def moderate(ctx: Context, speakers: int) -> None:
     await ctx.emit("welcome")
     for number in range(speakers):
         await ctx.wait_for(
-            await ctx.spawn("speak", {"text": f"s{number}"}, unique=f"{ctx.id}{number}")
+            await ctx.spawn("speak", {"text": f"s{number}"}, unique=f"{ctx.task_id}{number}")
         )
         await ctx.emit(f"thanks {number}")
 
@@ -56,12 +56,13 @@ async def moderate(ctx: Context, speakers: int) -> None:
 @host.task
 async def crowd(ctx: Context, size: int) -> None:
     for number in range(size):
-        await ctx.spawn("speak", {"text": str(number)}, unique=f"{ctx.id}{number}")
+        await ctx.spawn("speak", {"text": str(number)}, unique=f"{ctx.task_id}{number}")
 
 
 @host.task
 async def interview(ctx: Context) -> None:
     await ctx.emit("first")
+    await asyncio.sleep(0.02)  # The first chunk is on its way, so the second waits for a batch.
     await ctx.emit("second")
     await ctx.emit(await ctx.ask("bear", "why?"))
 
@@ -74,13 +75,15 @@ async def start_debate(ctx: Context, *, is_silent: bool = True) -> None:
 
 
 @bull.on("to.bull")
-async def bull_argues(ctx: Context, turn: int) -> None:
+async def bull_argues(ctx: Context) -> None:
+    turn = ctx.message.body
     assert await asyncio.to_thread(may_answer.wait, 60)
     await ctx.publish("to.bear", turn + 1)
 
 
 @bear.on("to.bear")
-async def bear_argues(ctx: Context, turn: int) -> None:
+async def bear_argues(ctx: Context) -> None:
+    turn = ctx.message.body
     if turn < 4:
         await ctx.publish("to.bull", turn + 1)
     else:
@@ -88,33 +91,33 @@ async def bear_argues(ctx: Context, turn: int) -> None:
 
 
 @bear.on()
-async def bear_answers(ctx: Context, body: Any) -> str | None:
-    if ctx.message.turn and ctx.message.kind == "message":
+async def bear_answers(ctx: Context) -> str | None:
+    if ctx.message.turn and ctx.message.kind == "say":
         assert await asyncio.to_thread(may_answer.wait, 60)
         await ctx.session.say("between us", to="bull")
     return "because" if ctx.message.kind == "ask" else None
 
 
 @bull.on()
-async def bull_listens(ctx: Context, body: Any) -> None:
+async def bull_listens() -> None:
     pass
 
 
 @host.on()
-async def host_listens(ctx: Context, body: Any) -> None:
+async def host_listens() -> None:
     pass
 
 
 @host.task
 async def open_session(ctx: Context) -> None:
-    session = await ctx.client.sessions.open("host", ["bull", "bear"])
+    session = await ctx.client.sessions.open(agent="host", participants=["bull", "bear"])
     await session.ask("bear", "ready?")
     await session.say("go")
 
 
 @host.task
 async def ask_twice(ctx: Context) -> None:
-    await asyncio.gather(ctx.approval("pay", key="a"), ctx.approval("ship", key="b"))
+    await asyncio.gather(ctx.wait_approval("a"), ctx.wait_approval("b"))
 
 
 @host.task
@@ -152,9 +155,9 @@ def said(items: Iterable[OutputItem]) -> list[tuple[str, str, Any]]:
 
 def read(job: coordq.Job) -> list[OutputItem]:
     """The items of a live reader. A late one gets the same, from the start and from each cursor."""
-    live = list(job.stream(timeout=60))
+    live = list(job.stream(timeout=20))
     for at, cursor in enumerate([None, *(one.cursor for one in live[:-1])]):
-        late = list(job.stream(after=cursor, timeout=60))
+        late = list(job.stream(after=cursor, timeout=20))
         assert said(late) == said(live[at:])
         assert [one.time_ms for one in late] == [one.time_ms for one in live[at:]]
     json.dumps([one.to_json() for one in live])
@@ -196,17 +199,17 @@ def test_speakers_on_all_shards_are_in_order(client: Client) -> None:
     assert said(items) == [*expected, ("end", "", "")]
     assert items[-1].state == "succeeded"
     assert all(one.time_ms > 0 for one in items[:-1])
-    with_children = client.tasks.stream(job.id, children=True, timeout=60)
+    with_children = client.tasks.stream(job.id, children=True, timeout=20)
     assert said(with_children)[:-1] == [one for one in expected if one[0] == "chunk"]
 
 
 def test_the_cursor_does_not_grow_with_the_job(client: Client) -> None:
     job = start(client, "crowd", size=200)
 
-    live = list(job.stream(timeout=120))
+    live = list(job.stream(timeout=60))
 
     assert sorted(int(one.chunk) for one in live if one.kind == "chunk") == list(range(200))
-    assert said(job.stream(timeout=60)) == said(live)
+    assert said(job.stream(timeout=20)) == said(live)
     assert max(len(one.cursor) for one in live) < 25 * (SHARDS + 2)
 
 
@@ -221,7 +224,8 @@ def test_a_question_follows_the_chunks_before_it(client: Client) -> None:
         ("chunk", "host", "because"),
     ]
     question, reply = items[2].message, items[3].message
-    assert question and reply
+    assert question
+    assert reply
     assert (reply.kind, reply.correlation_id) == ("reply", question.id)
 
 
@@ -241,7 +245,7 @@ DEBATE = [
 def test_a_debate_outlives_its_first_task(client: Client) -> None:
     may_answer.clear()
     job = start(client, "start_debate")
-    client.tasks.result(job.id, timeout=60)
+    client.tasks.result(job.id, timeout=20)
     expire_task(client, job.id)
 
     with pytest.raises(WaitTimeout):
@@ -254,19 +258,19 @@ def test_a_debate_outlives_its_first_task(client: Client) -> None:
 def test_chunks_that_expired_with_the_first_task_are_reported(client: Client) -> None:
     """A reader that has read them continues."""
     job = start(client, "start_debate", is_silent=False)
-    client.tasks.result(job.id, timeout=60)
-    items = list(job.stream(timeout=60))
+    client.tasks.result(job.id, timeout=20)
+    items = list(job.stream(timeout=20))
     expire_task(client, job.id)
 
-    assert said(job.stream(after=items[1].cursor, timeout=60)) == DEBATE[1:]
+    assert said(job.stream(after=items[1].cursor, timeout=20)) == DEBATE[1:]
     with raises_code("output-lost"):
-        list(job.stream(timeout=60))
+        list(job.stream(timeout=20))
 
 
 def test_a_session_keeps_the_stream_open_while_a_participant_is_busy(client: Client) -> None:
     may_answer.clear()
     job = start(client, "open_session")
-    client.tasks.result(job.id, timeout=60)
+    client.tasks.result(job.id, timeout=20)
 
     with pytest.raises(WaitTimeout):
         list(job.stream(timeout=0.5))
@@ -284,7 +288,7 @@ def test_a_session_keeps_the_stream_open_while_a_participant_is_busy(client: Cli
 def test_a_message_that_nobody_reads_holds_the_end_only_for_a_while(client: Client) -> None:
     client.bus.add_group(coordq.ConsumerGroup("absent", ("unread",)))
     job = start(client, "tell_nobody")
-    client.tasks.result(job.id, timeout=60)
+    client.tasks.result(job.id, timeout=20)
     with pytest.raises(WaitTimeout):
         list(job.stream(timeout=0.5))
 
@@ -298,7 +302,7 @@ def test_a_message_that_nobody_reads_holds_the_end_only_for_a_while(client: Clie
 
 def test_each_approval_request_is_there_once(client: Client) -> None:
     job = start(client, "delegate", name="ask_twice")
-    items = job.stream(timeout=60)
+    items = job.stream(timeout=20)
     _, *requests = [next(items) for _ in range(3)]
 
     for request in requests:
@@ -316,10 +320,10 @@ def test_each_approval_request_is_there_once(client: Client) -> None:
 
 def test_a_flow_is_a_job(client: Client) -> None:
     flow = coordq.Flow("pair")
-    first = flow.add("speak", {"text": "one"}, key="one")
-    flow.add("speak", {"text": "two"}, key="two", after=[first])
+    first = flow.task("speak", {"text": "one"}, key="one")
+    flow.task("speak", {"text": "two"}, key="two", after=[first])
 
-    items = read(client.jobs.get(client.flows.submit(flow).id))
+    items = read(client.jobs.get(client.flows.run(flow).id))
 
     assert [one.chunk for one in items if one.kind == "chunk"] == ["one", "two"]
     assert items[-1].state == "succeeded"
@@ -334,17 +338,17 @@ def test_a_task_that_causes_nothing_has_no_log(client: Client) -> None:
 
 def test_logs_are_deleted_after_the_first_task_and_readers_are_told(client: Client) -> None:
     job = start(client, "crowd", size=12)
-    items = list(job.stream(timeout=60))
+    items = list(job.stream(timeout=20))
 
     review_logs(client, job.id)
-    assert said(job.stream(timeout=60)) == said(items)
+    assert said(job.stream(timeout=20)) == said(items)
     expire_task(client, job.id)
     review_logs(client, job.id)
 
     wait_until(lambda: not logs_of(client, job.id))
     for cursor in (None, items[0].cursor):
         with raises_code("output-lost"):
-            list(job.stream(after=cursor, timeout=60))
+            list(job.stream(after=cursor, timeout=20))
 
 
 @host.task
@@ -354,28 +358,28 @@ async def flood(ctx: Context) -> None:
 
 
 @bear.on("ignored")
-async def ignore(ctx: Context, body: str) -> None:
+async def ignore() -> None:
     pass
 
 
 def test_a_log_is_bounded(client: Client) -> None:
     job = start(client, "flood")
-    client.tasks.result(job.id, timeout=120)
+    client.tasks.result(job.id, timeout=60)
 
     ((shard, key),) = logs_of(client, job.id)
     assert client.engine.execute(shard, "XLEN", key) <= JOBS.LOG_BYTES_MAX // 1_000_000 + 1
     with raises_code("output-lost"):
-        list(job.stream(timeout=60))
+        list(job.stream(timeout=20))
 
 
 def test_output_without_times_and_agents_is_still_read(client: Client) -> None:
     """0.5.0 has stored it like this."""
     job = start(client, "delegate", name="stumble")
-    list(job.stream(timeout=60))
+    list(job.stream(timeout=20))
     key = keys.output(keys.root(client.namespace, shard_of(job.id)), job.id)
     client.engine.execute(shard_of(job.id), "XADD", key, "2-90", "items", '[1,"7",["",0,"a","b"]]')
 
-    items = list(client.tasks.stream(job.id, after=f"{job.id[-8:]}1r7", children=True, timeout=60))
+    items = list(client.tasks.stream(job.id, after=f"{job.id[-8:]}1r7", children=True, timeout=20))
 
     assert (items[0].chunk, items[0].agent, items[0].time_ms) == ("b", "", 0)
     assert [one.kind for one in items[1:]] == ["chunk", "drop", "chunk", "end"]
@@ -386,6 +390,6 @@ async def test_the_async_client_and_a_bad_cursor(client: Client, redis_url: str)
     async with await coordq.connect_async(redis_url, namespace=client.namespace) as other:
         job = await other.jobs.get(job_id)
 
-        assert len([one async for one in job.stream(timeout=60)]) == 5
+        assert len([one async for one in job.stream(timeout=20)]) == 5
         with raises_code("invalid-cursor"):
             job.stream(after="nonsense")

@@ -57,6 +57,7 @@ from coordq.fleet.bus.sync_reply_waiter import ReplyWaiter
 from coordq.fleet.topology.access import AccessView
 from coordq.work.handlers.repeats import Outgoing, may_be_in_task, outgoing
 from coordq.work.tasks import arguments
+from coordq.work.tasks._sync.earlier_output import flush_earlier_output
 from coordq.work.tasks.calls.question_cycle import order_resource
 from coordq.work.tasks.origin import Origin
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
@@ -175,6 +176,7 @@ class BusAPI(APIBase):
         if topology_check.needs_topology_check(topic, envelope):
             envelope = self._check_topology(topology_check.allowed, topic, envelope)
         pass_on_budgets(self._engine)
+        flush_earlier_output()
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, self._with_origin(envelope))
             add_to_span([message])
@@ -211,6 +213,7 @@ class BusAPI(APIBase):
         if topology_check.any_needs_check(items, envelope):
             items = self._check_topology(topology_check.all_allowed, items, envelope)
         pass_on_budgets(self._engine)
+        flush_earlier_output()
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, self._with_origin(envelope))
             add_to_span(messages)

@@ -194,7 +194,6 @@ def answer(
         tenant=message.tenant,
         shard=shard_of(session_id),
         # The worker sends a listener's result after the handler, so the job cannot be inherited.
-        tenant=message.tenant if message.job_id else None,
         origin=Origin(tenant=message.tenant, job=message.job_id) if message.job_id else None,
     )
     requester = message.reply_to.partition(":")[2]

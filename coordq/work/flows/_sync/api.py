@@ -37,6 +37,7 @@ from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.tasks import arguments
+from coordq.work.tasks._sync.earlier_output import flush_earlier_output
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
@@ -171,6 +172,7 @@ class FlowsAPI(APIBase):
         check_choice("on_full", on_full, ON_FULL)
         timeout_s = to_seconds("on_full_timeout", on_full_timeout)
         compiled = to_compiled(flow, self._shards)
+        flush_earlier_output()
         with tracing.sending("run_flow", compiled.name) as note:
             origin = Origin.of_caller(self._namespace)
             nodes = prepare_nodes(self._engine, compiled.nodes, origin)

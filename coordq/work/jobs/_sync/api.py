@@ -81,6 +81,7 @@ class Job:
             by: How to group the cost: any of "agent", "task", "model" and "tenant".
         """
         return bills.cost_of_job(self._engine, self.id, check_fields(by))
+
     def stream(
         self, *, after: str | None = None, timeout: Duration | None = None
     ) -> Iterator[OutputItem]:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from coordq.base.content_hash import short_hash
 from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, BatchCalls, Call
+from coordq.engine.codes import OPTION
 from coordq.work.journal.model import WriteLabel
 from coordq.work.journal.output.model import OUTPUT_MAX, Chunk
 from coordq.work.tasks.calls.claim import Claim
@@ -58,8 +59,10 @@ class ChunkWrite(NamedTuple):
 def author_of(claim: Claim, agent: str) -> str:
     """Names the agent that emits, and the job whose log gets a copy. See lua/tasks/emit.lua."""
     job_id = claim.spec.job_id(claim.id)
-    in_job = f" {job_id} {claim.queue} {claim.name}" if job_id != claim.id else ""
-    return (agent or "-") + in_job
+    if job_id == claim.id:
+        return agent or "-"
+    tenant = f" {OPTION.TENANT}={claim.spec.tenant}" if claim.spec.tenant else ""
+    return f"{agent or '-'} {job_id} {claim.queue} {claim.name}{tenant}"
 
 
 def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Call[list[int]]:

@@ -60,6 +60,8 @@ class OutputItem(JSONFields):
     """When Redis stored the item, in milliseconds since 1970. It is 0 for "end"."""
     name: str = ""
     """In a job's stream, the name of the task. It is "" in the chunks of the job's first task."""
+    tenant: str = ""
+    """The tenant of the task that `name` names, or of the message."""
     message: Message | None = None
     """The message, reply or turn of a session."""
     recipients: tuple[str, ...] | None = None
@@ -72,7 +74,7 @@ class OutputItem(JSONFields):
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as plain JSON, without those of a job's stream that are not set."""
         values = JSONFields.to_json(self)
-        for name in ("name", "message", "recipients", "key", "request_id"):
+        for name in ("name", "tenant", "message", "recipients", "key", "request_id"):
             if values[name] in (None, ""):
                 del values[name]
         return values

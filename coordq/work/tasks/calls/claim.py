@@ -28,6 +28,9 @@ from coordq.work.tasks.options.spec import TaskSpec, read_requirement, read_spec
 from coordq.work.tasks.record import StatusField, status_fields
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from concurrent.futures import Future
+
     from coordq.base.claim_protocols import CurrentClaim, MessageLike
     from coordq.engine.dry_run import DryRun
     from coordq.work.journal.parsed import ParsedJournal
@@ -95,6 +98,8 @@ class Claim:
     """The handler's secret default values, which do not appear in `args`."""
     secrets: list[str] | None = field(default=None, compare=False, repr=False)
     """The secret strings in the task's arguments, cached by `claim_secrets.secrets_of`."""
+    flush_output: Callable[[], Future[None]] | None = field(default=None, compare=False, repr=False)
+    """Sends the run's buffered chunks, from any thread. It is None while there are none."""
     # These are class attributes, not fields. Only the claim of a message has other values.
     message = None
     replier = ""

@@ -53,6 +53,7 @@ from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
 from coordq.work.handlers.repeats import calling_task
 from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
+from coordq.work.tasks._sync.earlier_output import flush_earlier_output
 from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
@@ -145,6 +146,7 @@ class Session(APIBase):
         to = [check_name("agent", name) for name in to]
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
         pass_on_budgets(self._engine)
+        flush_earlier_output()
         with tracing.sending("say", f"~{self.id}") as add_to_span:
             message = encode_message(f"~{self.id}", body, id=message_id, **header)
             content = (kind, to, message.body)
