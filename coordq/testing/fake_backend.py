@@ -128,6 +128,9 @@ class FakeBackend:
     async def confirm_claim(self, claim: Claim, /) -> None:
         pass
 
+    async def confirm_job(self, claim: Claim, /) -> None:
+        pass
+
     async def check_budget(self, claim: Claim, what: str, /) -> None:
         """Does nothing, since a FakeContext has no budget."""
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from coordq.client import AsyncClient
+    from coordq.work.jobs.api import AsyncJob
 
 Operation = Callable[[CallerPolicy, APIRequest], Awaitable["ASGIApp"]]
 
@@ -133,6 +134,18 @@ async def cancel(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     return _json(await _describe(policy, task), 200 if task.state.ended else 202)
 
 
+async def get_job(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
+    """`GET /tasks/ID/job`."""
+    return _json(await _describe_job(policy, await policy.get_job(request.path_params["id"])))
+
+
+async def cancel_job(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
+    """`POST /tasks/ID/job/cancel`."""
+    body = await request.read_body(model.CancelBody)
+    job = await policy.cancel_job(request.path_params["id"], body.reason)
+    return _json(await _describe_job(policy, job))
+
+
 async def approve(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/approve`."""
     body = await request.read_body(model.ApproveBody)
@@ -214,6 +227,26 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
     return shown
 
 
+async def _describe_job(policy: CallerPolicy, job: AsyncJob) -> dict[str, Any]:
+    """Returns a job with its totals, and the details of the tasks that the caller may see."""
+    status = await job.status()
+    visible = [task for task in status.tasks if policy.may_see(task)]
+    bill = await job.cost(by=["agent", "task", "model"])
+    return {
+        "id": job.id,
+        "cancelled": status.cancel_reason is not None,
+        "unfinished": status.unfinished,
+        "tasks": [await _describe(policy, task) for task in visible],
+        "cost": bill.cost,
+        "tokens": bill.tokens,
+        "costs": [
+            {name: getattr(group, name) for name in ("agent", "task", "model", "cost", "tokens")}
+            for group in bill.groups
+            if policy.caller.has_task(group.task or "")
+        ],
+    }
+
+
 def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> HTTPResponse:
     usual = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     return HTTPResponse(status, to_json(value) + "\n", {**usual, **(headers or {})})
@@ -224,6 +257,8 @@ ROUTES: Final[tuple[tuple[str, str, Operation], ...]] = (
     ("GET", "/tasks/{id}", get),
     ("GET", "/tasks/{id}/stream", stream),
     ("POST", "/tasks/{id}/cancel", cancel),
+    ("GET", "/tasks/{id}/job", get_job),
+    ("POST", "/tasks/{id}/job/cancel", cancel_job),
     ("POST", "/tasks/{id}/approve", approve),
     ("POST", "/tasks/{id}/reject", reject),
     ("POST", "/tasks/{id}/signals/{name}", signal_task),

@@ -36,6 +36,8 @@ _BY_OPTION_TYPE: Final[dict[str, Schema]] = {
     "Mapping[str, str]": {"type": "object", "additionalProperties": _TEXT},
 }
 _TASK: Final = {"$ref": f"{_COMPONENTS}Task"}
+_JOB: Final = {"$ref": f"{_COMPONENTS}Job"}
+_SPENT: Final = {"cost": _AMOUNT, "tokens": _AMOUNT}
 
 
 def _object(required: Schema, **optional: Any) -> Schema:
@@ -63,6 +65,19 @@ def _option_schemas() -> dict[str, Schema]:
 
 _COMMON_SCHEMAS: Final = {
     "Task": _task_schema({}),
+    "Job": _object(
+        {
+            "id": _TEXT,
+            "cancelled": {"type": "boolean"},
+            "unfinished": {"type": "integer"},
+            "tasks": {"type": "array", "items": _TASK},
+            **_SPENT,
+            "costs": {
+                "type": "array",
+                "items": _object({"agent": _TEXT, "task": _TEXT, "model": _TEXT, **_SPENT}),
+            },
+        }
+    ),
     "Problem": _object(
         {"title": _TEXT, "status": {"type": "integer"}, "code": _TEXT, "detail": _TEXT},
         **dict.fromkeys(("type", "id", "parameter", "option", "scope", "error_id"), _TEXT),
@@ -158,7 +173,10 @@ def _reading_paths() -> Schema:
     events = {"200": _response(about_events, {}, "text/event-stream")}
     get = _operation("get_task", "Get a task, or wait for its result", [_ID, _WAIT], task)
     stream = _operation("stream_task", "Stream the output of a task", [_ID, _LAST_EVENT], events)
-    return {"/tasks/{id}": {"get": get}, "/tasks/{id}/stream": {"get": stream}}
+    job = {"200": _response("Its cost, and its first unfinished tasks.", _JOB)}
+    get_job = _operation("get_job", "Get the job of a task", [_ID], job)
+    operations = {"/tasks/{id}": get, "/tasks/{id}/stream": stream, "/tasks/{id}/job": get_job}
+    return {path: {"get": operation} for path, operation in operations.items()}
 
 
 def _writing_paths(caller: Caller) -> Schema:
@@ -171,6 +189,13 @@ def _writing_paths(caller: Caller) -> Schema:
                 "200": _response("The task is cancelled, or had ended before.", _TASK),
                 "202": _response("A worker has yet to stop it, or to clean up.", _TASK),
             },
+            model.CancelBody.model_json_schema(),
+        ),
+        "/tasks/{id}/job/cancel": _operation(
+            "cancel_job",
+            "Cancel all tasks and messages of a task's job",
+            [_ID],
+            {"200": _response("The job is cancelled. Its tasks may still be stopping.", _JOB)},
             model.CancelBody.model_json_schema(),
         ),
         "/tasks/{id}/signals/{name}": _operation(

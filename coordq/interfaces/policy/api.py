@@ -42,6 +42,7 @@ from coordq.work.values.payload import dump_args
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.api import AsyncTaskHandle
+    from coordq.work.jobs.api import AsyncJob
     from coordq.work.tasks.calls.cancel import Cancellation
     from coordq.work.tasks.catalog.model import TaskDefinition
 
@@ -361,6 +362,32 @@ class CallerPolicy:
         await self.get_task(task_id)
         reason = reason or f"cancelled by {self.caller.name}"
         return await self.client.tasks.cancel(task_id, reason=reason)
+
+    async def get_job(self, task_id: str) -> AsyncJob:
+        """Returns a task's job if the caller may see its first task, even after that has expired.
+
+        A job that began with a flow has no first task, so only unrestricted callers get it.
+        """
+        task_id = as_id(task_id)
+        if self.can_exist(task_id):
+            with suppress(NotFound):
+                job = await self.client.jobs.get(task_id)
+                if not self.caller.is_restricted or await self._may_see_first_task(job.id):
+                    return job
+        raise task_not_found(task_id[:200])
+
+    async def _may_see_first_task(self, job_id: str) -> bool:
+        if await self.find_task(job_id):
+            return True
+        summary = await self.client.history.get(job_id)
+        return summary.queue != PLAN_ITEMS_QUEUE and self.may_see(summary_as_task(summary))
+
+    async def cancel_job(self, task_id: str, reason: str = "") -> AsyncJob:
+        """Cancels a job that the caller may see."""
+        self.require("write")
+        job = await self.get_job(task_id)
+        await job.cancel(reason or f"cancelled by {self.caller.name}")
+        return job
 
     async def answer_approval(self, task_id: str, *, approved: bool, **answer: Any) -> None:
         """Approves or rejects in the caller's name. `answer` is as for `client.tasks.approve`."""

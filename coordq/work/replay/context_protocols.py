@@ -74,6 +74,9 @@ class ContextBackendProtocol(Protocol):
     async def confirm_claim(self, claim: Claim, /) -> None:
         """Waits for Redis if the task may have been taken over. Stops the run if it was."""
 
+    async def confirm_job(self, claim: Claim, /) -> None:
+        """Stops the run if its job is cancelled, even if the cancel has yet to reach the task."""
+
     async def append(self, claim: Claim, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
 

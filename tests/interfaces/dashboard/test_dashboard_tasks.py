@@ -13,6 +13,7 @@ from coordq import Client
 from coordq.testing import run_burst
 from tests.fixtures.commands import end, failure
 from tests.interfaces.dashboard.browsing import Tab, expect
+from tests.interfaces.test_jobs import start_job
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.replay.deploys.refunds import PROBLEM, held_refund
 
@@ -242,3 +243,18 @@ def test_an_opened_row_of_an_agent_has_the_width_of_the_table(client: Client, ta
 
     assert traceback.evaluate("one => one.offsetWidth / one.closest('table').offsetWidth") > 0.9
     tab.check_all_looks()
+
+
+def test_the_page_of_a_first_task_shows_and_cancels_its_job(client: Client, tab: Tab) -> None:
+    job_id = start_job(client)
+    card = tab.page.locator("#job")
+    tab.open(f"/tasks/show?id={job_id}")
+
+    expect(card).to_contain_text("4,321 units · 2 other unfinished tasks")
+    expect(card.get_by_role("row", name="writer large")).to_contain_text("4,300")
+    expect(tab.page.locator(".proposal")).to_contain_text("Asked by draft")
+    tab.button("Stop all of it").click()
+    tab.button("Cancel the job").click()
+
+    expect(card).to_contain_text("The job was cancelled: cancelled by ")
+    assert client.tasks.count(state="scheduled").count == 0

@@ -173,7 +173,8 @@ async def test_the_document_has_only_what_the_token_may_use(url: str) -> None:
     assert documents["ada"]["servers"] == [{"url": "/queue"}]
     assert documents["ada"]["security"] == [{"token": []}]
     assert "/tasks/{id}/approve" not in documents["bob"]["paths"]
-    assert set(documents["reader"]["paths"]) == {"/tasks/{id}", "/tasks/{id}/stream"}
+    readable = {"/tasks/{id}", "/tasks/{id}/stream", "/tasks/{id}/job"}
+    assert set(documents["reader"]["paths"]) == readable
     for word in ("Shipment", "/approve", "send_signal"):
         assert word in json.dumps(documents["ada"])
         assert word not in json.dumps(documents["acme"])

@@ -102,6 +102,13 @@ async def fan_out(ctx: Context, amount: int) -> None:
 
 
 @lead.task
+async def think(ctx: Context) -> None:
+    while True:
+        await ctx.step("call", asyncio.sleep, 0.01)
+        happened.append("call")
+
+
+@lead.task
 async def pay(ctx: Context) -> None:
     await ctx.wait_approval("pay", proposal=10)
 
@@ -130,6 +137,13 @@ def client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
 
 def wait_for_all(*events: str) -> None:
     wait_until(lambda: set(events) <= set(happened), what=str(events))
+
+
+def mark_as_cancelled(client: Client, job_id: str) -> None:
+    """Leaves the job like a large one whose cancel has begun, and has reached no task yet."""
+    for shard in range(client.engine.shards):
+        key = job_cancelled(keys.root(client.namespace, shard), job_id)
+        client.engine.execute(shard, "SET", key, "enough")
 
 
 def is_bus_idle(client: Client) -> bool:
@@ -227,14 +241,22 @@ def test_a_large_job_is_cancelled_in_pages(client: Client) -> None:
 def test_a_member_that_the_cancel_has_not_reached_yet_does_not_start(client: Client) -> None:
     handle = fan_out.enqueue(client, amount=60)
     handle.result(timeout=30)
-    for shard in range(client.engine.shards):
-        key = job_cancelled(keys.root(client.namespace, shard), handle.id)
-        client.engine.execute(shard, "SET", key, "enough")
+    mark_as_cancelled(client, handle.id)
 
     with InProcessWorker(client, lead, queues=["many"]):
         wait_until(lambda: client.jobs.get(handle.id).status().unfinished == 0)
 
     assert happened == []
+
+
+def test_a_member_that_the_cancel_has_not_reached_yet_starts_no_step(client: Client) -> None:
+    handle = delegate.enqueue(client, name="think", args={})
+    wait_for_all("call")
+    (child,) = client.tasks.children(handle.id).values()
+
+    mark_as_cancelled(client, handle.id)
+
+    wait_until(lambda: client.tasks.get(child).state == "cancelled")
 
 
 def test_why_names_the_member_that_is_stuck(client: Client) -> None:

@@ -34,6 +34,8 @@ from coordq.work.tasks.model import format_attempt, format_failed_step, format_s
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
+    from coordq.interfaces.job_overview import JobOverview
+    from coordq.work.jobs.cost import Bill, CostGroup
     from coordq.work.journal.timeline import ListedStep
     from coordq.work.tasks.audit.calls import AuditFinding
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
@@ -144,6 +146,7 @@ def task_fields(task: Task) -> Fields:
         "options": "enqueued before any worker had declared it" if task.was_undeclared else "",
         "schedule": _schedule(spec),
         "parent": spec.parent,
+        "job": spec.job,
         "signals": f"{format_number(task.unread_signals)} unread" if task.unread_signals else "",
         "progress": progress_line(task.progress),
         "cancel": "requested" if task.cancel_requested else "",
@@ -234,6 +237,25 @@ def budget_line(budget: Budget, task_id: str) -> str:
     """Formats a budget as `300 of 500 units spent`, naming its owner if that is another task."""
     owner = "" if budget.task_id == task_id else f" (budget of task {budget.task_id})"
     return f"{budget.spent:,.15g} of {budget.cap:,.15g} units spent{owner}"
+
+
+def job_lines(job: JobOverview) -> list[str]:
+    """Formats a job's state, its cost by agent and model, and its first unfinished tasks."""
+    status, bill = job.status, job.bill
+    lines = [f"cancelled: {status.cancel_reason}"] if status.cancel_reason else []
+    if bill.groups:
+        lines.append(f"cost: {_cost_and_tokens(bill)}")
+    for group in bill.groups:
+        who = " with ".join(filter(None, (group.agent or "no agent", group.model)))
+        lines.append(f"  {who}: {_cost_and_tokens(group)}")
+    if status.unfinished:
+        lines.append(f"unfinished: {pluralize(status.unfinished, 'other task')}")
+    return lines + [f"  {task.id}  {task.name}  {format_state(task)}" for task in status.tasks]
+
+
+def _cost_and_tokens(part: Bill | CostGroup) -> str:
+    tokens = f", {part.tokens:,.15g} tokens" if part.tokens != part.cost else ""
+    return f"{part.cost:,.15g} units{tokens}"
 
 
 def step_line(row: ListedStep) -> str:

@@ -14,6 +14,7 @@ from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import paging, read_filters, task_list
 from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
+from coordq.interfaces.job_overview import read_job_overview
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.task_history import (
     child_label,
@@ -103,7 +104,8 @@ def _task(visit: Visit) -> Context:
         with suppress(FlowNotFound):
             return {"flow": client.flows.get(task_id, nodes=False)}
         if summary := find_summary(client, task_id):
-            return {"expired": summary, "times": times_of_ended_task(summary)}
+            job = read_job_overview(client, summary.id)
+            return {"expired": summary, "times": times_of_ended_task(summary), "job": job}
         raise
     is_waiting = task.held or (not task.state.ended and task.state != "running")
     mask = TaskMask(client, task)
@@ -112,7 +114,8 @@ def _task(visit: Visit) -> Context:
     # the task must be retried from an earlier step (a rewind).
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
     needs_reason = is_waiting or may_need_rewind
-    may_ask = task.state == "suspended" or task.held
+    job = read_job_overview(client, task.id)
+    may_ask = task.state == "suspended" or task.held or job is not None
     summary, errors = read_summary_and_errors(client, task, mask)
     return {
         "task": mask.task(),
@@ -127,6 +130,7 @@ def _task(visit: Visit) -> Context:
         "requests": client.tasks.approvals(task.id) if may_ask else [],
         "resumes": [] if task.journal_deleted else client.tasks.resumes(task.id),
         "budgets": client.tasks.budgets(task.id),
+        "job": job,
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
 
@@ -262,6 +266,16 @@ def _cancel(visit: Visit) -> str:
     return "Cancelled the task." if done.state == "cancelled" else f"The task has {done.state}."
 
 
+def _ask_cancel_job(visit: Visit) -> Question:
+    text = "All of its tasks and messages are stopped, and any that it still causes."
+    return Question(f"Cancel the job {visit.params['id']}?", text, "Cancel the job")
+
+
+def _cancel_job(visit: Visit) -> str:
+    visit.client.jobs.get(visit.params["id"]).cancel(f"cancelled by {visit.user}")
+    return "Cancelled the job."
+
+
 def _retry(visit: Visit) -> str:
     return f"The task is {visit.client.tasks.retry(visit.params['id']).state} again."
 
@@ -314,6 +328,7 @@ PAGES: Final = (
 )
 ACTIONS: Final = {
     "cancel-task": Action(_cancel, _ask_cancel),
+    "cancel-job": Action(_cancel_job, _ask_cancel_job),
     "retry-task": Action(_retry),
     "rewind-task": Action(_rewind, _ask_rewind),
     "resume-task": Action(_resume, _ask_resume),

@@ -501,6 +501,8 @@ class Steps:
             await step.workspace.before_step(step.id, changes_files=step.options.changes_files)
         if not step.options.is_record:
             await run.backend.confirm_claim(run.claim)
+            if run.claim.spec.job and not self._is_spared_by_job(step):
+                await run.backend.confirm_job(run.claim)
         if step.scope.is_closed:
             raise await step.scope.unwind()
         if step.options.limits:
@@ -508,6 +510,12 @@ class Steps:
         step.scope.running.add(step)
         step.attempt = max([step.last_failed_attempt, *run.journal.retries.get(step.name, ())]) + 1
         step.began_at = step.section_began_at or clock.monotonic()
+
+    def _is_spared_by_job(self, step: StepCall) -> bool:
+        """Returns whether a step may start in a cancelled job, or its run is stopping anyway."""
+        claim = self._run.claim
+        is_stopping = bool(claim.stop_reason) or step.scope.is_closed
+        return claim.spec.is_clean_up or step.outlives_cancel or is_stopping
 
     async def _wait_for_limits(self, step: StepCall) -> None:
         limits = self._step_limits()

@@ -31,12 +31,14 @@ from coordq.interfaces.cli.views.tasks import (
     budget_line,
     error_line,
     expired_task_fields,
+    job_lines,
     restart_fields,
     run_fields,
     step_lines,
     task_fields,
 )
 from coordq.interfaces.cli.views.verdict import result_lines
+from coordq.interfaces.job_overview import JobOverview, read_job_overview
 from coordq.interfaces.task_history import (
     UNFINISHED,
     child_label,
@@ -155,6 +157,7 @@ def print_page(
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Show everything about a task.
 
+    For the first task of a job, that includes the job's cost and its unfinished tasks.
     After a task's result has expired, its summary from the history is shown. Secret arguments are
     masked, even with --json.
     """
@@ -184,11 +187,14 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     has_journal = not task.journal_deleted
     resumes = cli.client.tasks.resumes(task_id) if has_journal else []
     answers = mask.value(describe_answers(cli.client.engine, task_id) if has_journal else [])
-    asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
+    job = read_job_overview(cli.client, task_id)
+    may_ask = task.state == "suspended" or task.held or job is not None
+    asked = cli.client.tasks.approvals(task_id) if may_ask else []
     summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
         more |= {"approvals": asked, "answers": answers, "errors": errors, "resumes": resumes}
+        more |= {"job": job.to_json() if job else {}}
         known = summary.to_json() if summary else {}
         print_json(task.to_json() | known | {name: value for name, value in more.items() if value})
         return
@@ -207,14 +213,21 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     if children:
         lines = [f"{child}  {child_label(key, child)}" for key, child in children.items()]
         print_block("children", "\n".join(map(printable, lines)))
-    if asked and asked[0].proposal is not None:
-        print_block("proposal", value_text(asked[0].proposal))
+    _print_job(job)
+    own = [request for request in asked if request.task_id == task_id]
+    if own and own[0].proposal is not None:
+        print_block("proposal", value_text(own[0].proposal))
     # List the attempts only if that adds information. The task's last error is printed in full
     # below, and step errors are printed with their steps.
     own_errors = [error for error in errors if not error.step]
     if restarts or len(own_errors) > (1 if task.error else 0):
         print_block("attempts", "\n".join(map(attempt_line, own_errors)))
     _print_outcome(task, steps)
+
+
+def _print_job(job: JobOverview | None) -> None:
+    if job is not None:
+        print_block("job", "\n".join(map(printable, job_lines(job))))
 
 
 def _print_journal(
@@ -232,10 +245,13 @@ def _print_journal(
 
 
 def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:
+    job = read_job_overview(cli.client, summary.id)
     if cli.json:
-        print_json(summary_as_task(summary).to_json() | summary.to_json())
+        more = {"job": job} if job else {}
+        print_json(summary_as_task(summary).to_json() | summary.to_json() | more)
         return
     print_fields(expired_task_fields(summary))
+    _print_job(job)
     if summary.errors:
         print_block("attempts", "\n".join(map(attempt_line, summary.errors)))
 

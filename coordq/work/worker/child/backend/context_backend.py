@@ -39,6 +39,7 @@ from coordq.errors import (
     TaskNotFound,
 )
 from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.jobs.cancellations import JobCancellations
 from coordq.work.jobs.keys import call_holder
 from coordq.work.journal import calls as journal
 from coordq.work.journal.model import Entry, WriteLabel, WritesLost
@@ -133,6 +134,10 @@ class ContextBackend:
         return TaskBuilder(self._engine.shards)
 
     @cached_property
+    def _jobs(self) -> JobCancellations:
+        return JobCancellations(self._engine)
+
+    @cached_property
     def _chunk_sender(self) -> ChunkSender:
         return ChunkSender(self._engine)
 
@@ -162,6 +167,14 @@ class ContextBackend:
             score = await _retry_outages(self._engine.execute, shard, "ZSCORE", key, claim.key)
         if score is None:
             await self._lost(claim)
+
+    async def confirm_job(self, claim: Claim, /) -> None:
+        """Stops the run if its job is cancelled, even if the cancel has yet to reach the task."""
+        shard = shard_of(claim.id)
+        if await _retry_outages(self._jobs.is_cancelled, claim.spec.job, shard):
+            # Let the cancel reach this task first, so that Redis grants its clean-up.
+            await _retry_outages(operations.continue_cancellation, self._engine, shard)
+            await self._lost(claim, "cancelled")
 
     # -- Writing journal entries, checkpoints and output -------------------------------------------
 
