@@ -816,6 +816,8 @@ class DUE:
     """The timer that continues a flow's unfinished retry, even if the requesting client is gone."""
     FLOW_CANCEL: Final = "f"
     """The timer that continues to cancel a flow that is too large for one script call."""
+    SESSION: Final = "d"
+    """A session that a task waits for may have timed out. The timer has the session's ID."""
     JOB_CANCEL: Final = "j"
     """The timer that cancels the remaining or new tasks of a cancelled job."""
     RETENTION: Final = "s"
@@ -1014,6 +1016,15 @@ class MEMBERSHIP:
     """The group subscribes to the channel."""
     LEAVING: Final = "-"
     """The group has unsubscribed, but its messages have not all been dropped yet."""
+
+
+class OWN_SIGNAL:
+    """How the names of the signals begin that coordq sends to one task. An ID follows."""
+
+    ANSWER: Final = "coordq.answer."
+    """The answer to a question of `ctx.ask`."""
+    SESSION: Final = "coordq.session."
+    """The end of a session, or the failure of one of its speakers."""
 
 
 class CONSUMER:

@@ -21,8 +21,11 @@ ARGV[11] logged    if the request belongs to a job, the reply's "<lane><channel>
 Returns  always 1
 
 The client deletes what it has read; unread replies expire a minute after the last one.
+
+For a task that suspends while it waits, `asker` is its ID and `question` is OWN_SIGNAL.ANSWER.
 ]]
 --- @import log_message from jobs/lib/log
+--- @import send_own_signal from tasks/lib/own_signal
 
 local REPLIES_KEPT_MS = 60000
 local REPLIES_MAX = 10000
@@ -31,6 +34,14 @@ local REPLIES_MAX = 10000
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local nonce_key = KEYS[1] .. 'bus:call-nonce:reply:' .. ARG.nonce .. ':' .. ARG.number
 if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REPEAT.WINDOW_MS) then return 1 end
+local stream, header = string.match(ARG.logged, '^(%S+) (.+)$')
+if stream then log_message(stream, nil, header .. '\n' .. ARG.body) end
+if ARG.question == OWN_SIGNAL.ANSWER then
+  if ARG.how == 'part' then return 1 end
+  local answer = '{"kind":"' .. ARG.how .. '","sender":' .. cjson.encode(ARG.sender) .. ',"body":'
+  send_own_signal(ARG.asker, OWN_SIGNAL.ANSWER .. ARG.request, answer .. ARG.body .. '}')
+  return 1
+end
 local key = KEYS[1] .. 'bus:replies:' .. ARG.asker
 -- stylua: ignore
 redis.call(
@@ -45,8 +56,6 @@ redis.call(
   REPLY_FIELD.QUESTION, ARG.question
 )
 redis.call('PEXPIRE', key, REPLIES_KEPT_MS)
-local stream, header = string.match(ARG.logged, '^(%S+) (.+)$')
-if stream then log_message(stream, nil, header .. '\n' .. ARG.body) end
 -- Mark a session's question as failed, so that a retry can ask again. See sessions/lib/session.
 local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
 if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then

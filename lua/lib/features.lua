@@ -14,11 +14,13 @@ coordq/base/features.py. So far, plans are the only owner. An owner has these ho
 
 on_put_back and on_end may change `task`, whose record is written afterwards.
 
-The bus hears of the end of a durable listener's task.
+The bus hears of the end of a durable listener's task, of a cancel that reaches a session, and of
+the timer DUE.SESSION.
 ]]
 --- @import end_delivery from bus/lib/await_task
 --- @import add_item_cost from plan_tasks/lib/item_cost
 --- @import plan_tasks/lib/plan_hooks as plan_hooks
+--- @import cancel_session, check_timeout from sessions/lib/session
 
 -- Returns whether a task was started by its owner, which chose its shard and reads its result.
 -- `spec` is the task's spec line, or the options in it.
@@ -37,6 +39,14 @@ local function notify_bus_of_end(task_id, delivery)
   end_delivery(task_id, delivery)
 end
 
+local function close_cancelled_session(id)
+  cancel_session(id)
+end
+
+local function check_session_timeout(id)
+  check_timeout(id)
+end
+
 -- Returns the function that applies an owner's kind of entry in shards/lib/outbox.
 local function outbox_handler(kind)
   if kind == 'end-delivery' then return end_delivery end
@@ -47,5 +57,7 @@ return {
   is_started_by_owner = is_started_by_owner,
   notify_owner = notify_owner,
   notify_bus_of_end = notify_bus_of_end,
+  close_cancelled_session = close_cancelled_session,
+  check_session_timeout = check_session_timeout,
   outbox_handler = outbox_handler,
 }

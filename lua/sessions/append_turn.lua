@@ -20,6 +20,7 @@ ARGV[8]  request   for an answer, the message ID of the question
 ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply, or "" for none
 ARGV[10] header    the encoded message envelope
 ARGV[11] body      the message body, as JSON
+ARGV[12] is_last   1 to close the session after this turn, otherwise 0
 
 Returns  {status, detail, message}
          "ok"         followed by the turn's number and message ID. A retry gets the same values as
@@ -34,10 +35,9 @@ Returns  {status, detail, message}
 The session is closed when it reaches its turn limit, or when a turn would exceed its byte limit.
 ]]
 --- @guard use_reserve_if_asked from lib/reserve
---- @import log_message from jobs/lib/log
---- @import TO_ALL, TO_NOBODY, add_turn, close_after_last_turn from sessions/lib/session
+--- @import TO_ALL, TO_NOBODY, add_spoken_turn, close_after_last_turn from sessions/lib/session
 --- @import close_if_over, close_session, is_participant, load_session from sessions/lib/session
---- @import pass_turn, session_stream from sessions/lib/session
+--- @import pass_turn from sessions/lib/session
 
 local speaker = ARG.speaker
 local to = ARG.to
@@ -97,11 +97,7 @@ if session.bytes + #ARG.header + #ARG.body > session.most then
   close_session(session, 'max-bytes')
   return { 'closed', 'max-bytes', '' }
 end
-add_turn(session, speaker, recipients(), ARG.header, ARG.body)
-if string.find(ARG.header, ',"j":"', 1, true) then
-  local text = ARG.header .. '\n' .. ARG.body
-  log_message(session_stream(session.id), session.turn .. '-0', text, recipients())
-end
+add_spoken_turn(session, speaker, recipients(), ARG.header, ARG.body)
 redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
 if asker ~= '' then
   add_reply()
@@ -109,5 +105,6 @@ elseif to == '' then
   pass_turn(session, speaker, session.turn)
 end
 local turn = tostring(session.turn)
+if ARG.is_last == '1' then close_session(session, 'closed') end
 close_after_last_turn(session)
 return { 'ok', turn, ARG.message }

@@ -32,6 +32,7 @@ defined below, in limits/lib/shared_limits and in limits/lib/step_limits.
 --- @import drop_task, end_task, flush_changes, propagate_completions from tasks/lib/finalize_task
 --- @import remove_from_backlog from tasks/lib/finalize_task
 --- @import add_need, write_flag from tasks/lib/needs
+--- @import send_own_signal from tasks/lib/own_signal
 --- @import has_ended, has_flag, load_record, option from tasks/lib/record
 --- @import remove_edge from tasks/lib/remove_edge
 --- @import tasks/lib/retention as retention
@@ -169,6 +170,14 @@ end
 handlers['cancel-child'] = function(id, parent)
   redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
   retention.cancel_child({ id = parent }, id, cancel_task)
+end
+
+handlers['cancel-adopted'] = function(id)
+  retention.cancel_adopted(id, cancel_task)
+end
+
+handlers['own-signal'] = function(id, name, value)
+  send_own_signal(id, name, value)
 end
 
 handlers['cancel-job'] = function(job, reason)

@@ -24,7 +24,7 @@ dependents. tasks/promote_due and every claim continue that work.
 --- @import work_left from lib/work
 --- @import cancel_task from tasks/lib/cancel
 --- @import flush_changes from tasks/lib/finalize_task
---- @import has_ended, has_flag, load_record from tasks/lib/record
+--- @import has_ended, load_record from tasks/lib/record
 --- @import tasks/lib/retention as retention
 
 local id = ARG.id
@@ -38,9 +38,8 @@ end
 local answer = { 'ended', task.state }
 if not has_ended(task) then
   answer = cancel_task(task, ARG.reason, ARG.force == '1')
-elseif task.state == STATE.FAILED and has_flag(task, FLAG.NEEDS_OTHERS) then
-  -- The children of a task that has failed or timed out continue until it is cancelled.
-  retention.cancel_children(task)
+elseif task.state == STATE.FAILED then
+  retention.cancel_after_end(task)
 end
 flush_changes()
 if work_left() <= 0 then answer[#answer + 1] = 'more' end

@@ -41,6 +41,7 @@ and earlier ones. A script, which nothing imports, may also import from the rest
 
 LATER_IMPORTS = {
     ("lib/features", "bus/lib/await_task"),
+    ("lib/features", "sessions/lib/session"),
     ("lib/features", "plan_tasks/lib/plan_hooks"),
     ("lib/features", "plan_tasks/lib/item_cost"),
     # What has to be atomic with the claim, the suspension or the end of a task.

@@ -48,6 +48,7 @@ from coordq.fleet.bus.copies.reader import CopyReader
 from coordq.fleet.bus.dead_letters.api import AsyncBusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.operations import publish_messages
+from coordq.fleet.bus.owners import owner_of_caller
 from coordq.fleet.bus.publishing import TIMEOUT_S, Item, OverflowPolicy, PublishResult
 from coordq.fleet.bus.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.subscriptions.async_subscription import AsyncSubscription
@@ -511,6 +512,8 @@ class AsyncBusAPI(AsyncAPIBase):
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publishing.new_message_id(channel, self._shards))
+        if owner_id := owner_of_caller(self._namespace):
+            options["owner_id"] = owner_id
         with self._replies.get().expect() as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
             detector = CycleDetector(self._engine, envelope["kind"])

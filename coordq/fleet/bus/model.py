@@ -136,6 +136,8 @@ class Message(NamedTuple):
     """The IDs of the tasks whose budgets the sender counts against, separated by commas."""
     is_clean_up: bool = False
     """Whether a clean-up step has caused the message, which then outlives a cancel of its job."""
+    owner_id: str = ""
+    """The task whose cancel withdraws the message: its asker, or the opener of its session."""
 
     @property
     def topic(self) -> str:
@@ -171,7 +173,7 @@ class Message(NamedTuple):
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via", "repliers"),
             *("other_readings", "trace_headers", "audience", "published_ms", "details"),
-            *("budgets", "is_clean_up"),
+            *("budgets", "is_clean_up", "owner_id"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -246,6 +248,7 @@ def new_template(
     audience: str = "",
     tenant: str | None = None,
     published_ms: int = 0,
+    owner_id: str = "",
     origin: Origin | None = None,
     expires: Duration | None = None,
     compress: bool = False,
@@ -289,6 +292,7 @@ def new_template(
         "job_id": origin.job,
         "budgets": ",".join(origin.budgets),
         "is_clean_up": origin.is_clean_up or "",
+        "owner_id": owner_id,
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress, audience)
 
@@ -396,6 +400,8 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "job_id": ("j", _check_text),
     "budgets": ("g", partial(_check_text, longest=BODY_MAX)),
     "is_clean_up": ("z", _check_flag),
+    # lua/sessions/lib/session.lua writes this key too.
+    "owner_id": ("q", _check_text),
 }
 """Maps each message field to its key in the stored envelope and its validator."""
 _TYPES: Final[dict[object, type]] = {_check_version: int, _check_time: int, _check_flag: bool}

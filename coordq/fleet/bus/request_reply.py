@@ -117,7 +117,7 @@ class ReplyCollector:
             return
         self._group = reply.group
         if reply.kind == "error":
-            raise self._failed(reply)
+            raise self.failed(reply)
         self.ended = reply.kind == "last"
         is_streamed = self._parts and reply.delivery
         is_for_caller = self._continues(reply) if is_streamed else self.ended
@@ -153,7 +153,7 @@ class ReplyCollector:
         self._yielded.append(body_hash)
         return True
 
-    def _failed(self, reply: Reply) -> CoordqError:
+    def failed(self, reply: Reply) -> CoordqError:
         """Returns the exception for a reply of the kind "error"."""
         error = reply.body if isinstance(reply.body, dict) else {}
         text = str(error.get("message") or reply.body)

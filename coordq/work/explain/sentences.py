@@ -27,7 +27,7 @@ from coordq.work.tasks.model import Task, TaskState, format_attempt, format_fail
 from coordq.work.tasks.options.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
 from coordq.work.tasks.options.spec import read_requirement
 from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
-from coordq.work.tasks.stored_waits import open_conditions
+from coordq.work.tasks.stored_waits import describe_own_signal, open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8
 _CAUSES_OF_HOLDS: Final = {
@@ -760,7 +760,7 @@ def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
             if task.spec.unique:
                 for_key = f"`coordq enqueue {task.name} ... --signal {name} VALUE`"
                 command = f"{for_key} for its unique key, or {command} for all tasks"
-            return f"for the signal {name!r}: {command}"
+            return "for " + (describe_own_signal(str(name)) or f"the signal {name!r}: {command}")
         case "tasks":
             ids = [str(task_id) for task_id in wait.get("ids", ())]
             noun = "task" if len(ids) == 1 else "tasks"

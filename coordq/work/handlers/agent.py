@@ -359,7 +359,8 @@ class Agent:
             pattern: One or several topics; `*` stands for one word, `**` at the end for any number.
                 With None, the listener receives messages sent to this agent or to all agents.
             kind: The kind of mailbox messages to handle. An empty string matches every kind that
-                has no listener of its own.
+                has no listener of its own. "your-turn" takes the turns that the agent has to answer
+                in a round-robin session.
             group: The consumer group. Each message goes to one of its workers, and there to the
                 first listener whose pattern matches. By default each function has its own group.
             fanout: Whether each worker process gets all messages.

@@ -819,6 +819,8 @@ class Context[ClientT = AsyncClient]:
     ) -> Any:
         """Waits until tasks have ended, without holding a slot; returns their results, in order.
 
+        Given a session, it waits until that is closed, and returns its turns without the notices.
+
         If tasks would wait for each other, one of them becomes a dead letter (`dependency-cycle`).
 
         Args:
@@ -833,9 +835,14 @@ class Context[ClientT = AsyncClient]:
             InvalidInput: An ID belongs to a flow. This task is not retried for it.
             TaskFailed: One of the tasks has used up its attempts. This task is not retried for it.
             TaskCancelled: One of the tasks was cancelled. This task is not retried for it.
+            AskFailed: A speaker of the session has failed. This task is not retried for it.
+            Refused: The session was closed by a cancel (`session-closed`).
             WaitExpired: The timeout has passed. The task is not retried for it.
             TaskNotFound: There is no such task, or it has expired.
         """
+        if getattr(tasks, "_is_session", False):
+            work = _bus_waits().wait_for_session(self, context_arguments.id_of(tasks), timeout, key)
+            return self._must_be_awaited("wait_for", work)
         single = context_arguments.is_single(tasks)
         ids = [context_arguments.id_of(task) for task in context_arguments.as_list(tasks)]
         if len(ids) > WAITED_MAX:
@@ -1229,14 +1236,27 @@ class Context[ClientT = AsyncClient]:
     def ask(self, to: str, body: Any, /, *, timeout: Duration = ASK_S, **options: Any) -> Any:
         """Asks an agent or a topic's consumers, and waits up to `timeout` seconds for the reply.
 
-        The envelope is filled in as in `publish`. If the handler runs again, it asks again, whereas
-        `ctx.session.ask` does so only after an error. The handler holds no slot while it waits.
+        The envelope is filled in as in `publish`. The handler holds no slot while it waits, and
+        cancelling its task withdraws the question.
+
+        A task is suspended as in `wait_for`, and its replays get the stored answer. If an error
+        ends the attempt, the next one asks again. Inside a step or a plain listener, the call
+        waits in memory, and asks again whenever that step or listener runs again.
+
+        Keyword Args:
+            key (str): Identifies the question in a replay. By default, its position among the
+                questions to `to` does. Without a key, an asyncio task or a thread that the handler
+                has started waits in memory.
 
         Raises AskFailed (question-cycle) and CoordqError (hop-limit-exceeded), which are not
         retried, and any error of `client.bus.ask`.
         """
-        call = self._any_client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
-        return self._must_be_awaited("ask", call)
+        key = options.pop("key", "")
+        check_key(key)
+        envelope = self._envelope(to, options)
+        return self._must_be_awaited(
+            "ask", _bus_waits().ask(self, to, body, timeout, envelope, key)
+        )
 
     def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
         """Returns the caller's message options, plus the envelope fields derived from the run."""
@@ -1494,6 +1514,12 @@ if TYPE_CHECKING:
     """The type of `ctx` in a sync handler. It has the methods of `Context`, without `await`."""
 else:  # the client imports this module, so this module cannot import the client
     SyncContext = Context
+
+
+def _bus_waits() -> Any:
+    with features.loading:
+        from coordq.fleet.bus import task_waits
+    return task_waits
 
 
 def _open_transaction(problem: str, cure: str) -> Refused:

@@ -9,7 +9,17 @@ from coordq.errors import InvalidOption
 from coordq.work.tasks.calls.claim import ClaimLike
 from coordq.work.tasks.origin import Origin, job_of
 
-_RESERVED: Final = ("sender", "causation_id", "id", "once", "origin", "hops", "via", "repliers")
+_RESERVED: Final = (
+    "sender",
+    "causation_id",
+    "id",
+    "once",
+    "origin",
+    "owner_id",
+    "hops",
+    "via",
+    "repliers",
+)
 """Message options that coordq derives from the current run. A handler cannot set them."""
 
 

@@ -418,6 +418,10 @@ class ParsedJournal:
             self.retries.pop(call, None)
             self.handled.discard(call)
 
+    def was_refused(self, call: str) -> bool:
+        """Returns whether the last run was refused this call, and did not continue after that."""
+        return call in self._tentative and self._tentative[call].status == REFUSED
+
     def calls(self) -> list[Entry]:
         """Returns one entry for each call that has not been discarded, in journal order.
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.content_hash import digest
 from coordq.base.json_fields import dump_json
+from coordq.engine.codes import OWN_SIGNAL
 
 if TYPE_CHECKING:
     from coordq.work.journal.parsed import ParsedJournal
@@ -80,3 +81,11 @@ def open_conditions(wait: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     others = [condition for condition in unanswered if condition.get("kind") != "tasks"]
     tasks = [{"kind": "tasks", "ids": [task_id]} for task_id in wait.get("ids", ())]
     return [*others, *tasks]
+
+
+def describe_own_signal(name: str) -> str:
+    """Returns what one of coordq's own signals stands for, or "" for a user's signal."""
+    subject_id = name.rpartition(".")[2]
+    if name.startswith(OWN_SIGNAL.ANSWER):
+        return f"the answer to a question (`coordq bus delivery {subject_id}`)"
+    return f"the end of session {subject_id}" if name.startswith(OWN_SIGNAL.SESSION) else ""

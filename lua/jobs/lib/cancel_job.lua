@@ -4,6 +4,7 @@ jobs/lib/cancel_job: cancels this shard's tasks of a job, a page at a time.
 The timer DUE.JOB_CANCEL continues the work. See jobs/lib/members for the keys.
 ]]
 --- @import now_text from lib/clock
+--- @import close_cancelled_session from lib/features
 --- @import spend_work, work_left from lib/work
 --- @import flows/lib/propagate_completion as flows
 --- @import cancel_reason, job_of, take_members_to_cancel from jobs/lib/members
@@ -35,6 +36,16 @@ local function cancel_member(id, job, reason)
   return task
 end
 
+-- Closes some of the sessions that a job has opened, and returns whether that were all.
+local function close_sessions(job)
+  repeat
+    local id = redis.call('SPOP', KEYS[1] .. 'job-sessions:' .. job)
+    if not id then return true end
+    close_cancelled_session(id)
+  until work_left() <= 0
+  return false
+end
+
 -- Cancels the next page of a cancelled job's members.
 local function continue_job_cancel(job)
   local reason = cancel_reason(job)
@@ -47,7 +58,9 @@ local function continue_job_cancel(job)
     if is_stale then redis.call('ZREM', KEYS[1] .. 'job-members:' .. job, id) end
     spend_work(WORK.PER_TRANSITION)
   end
-  if #ids == amount then redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job) end
+  if #ids == amount or not close_sessions(job) then
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.JOB_CANCEL .. job)
+  end
 end
 
 -- Marks a job as cancelled on this shard, and starts to cancel its tasks.

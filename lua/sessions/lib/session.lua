@@ -21,6 +21,10 @@ HASH bus:session:<id> has these fields:
   next    the next round-robin speaker
   turn_to_answer  the number of the turn that the next speaker must answer
   failure  "<name> <reason>" for the first participant that has failed to handle a turn
+  job     the job that opened the session, or ""
+  tenant  that job's tenant, or ""
+  owner   the task whose cancel closes the session, or ""; see tasks/adopt
+  waiters  the concatenated IDs of the tasks that wait for the end of the session
   idle    the idle timeout
   ttl     how long the session is kept after it is closed
   until   the deadline, or 0 for none
@@ -42,10 +46,15 @@ These ZSETs list session IDs:
   bus:sessions:due        all sessions, scored by when sessions/cleanup must close or delete them
   bus:sessions:of:<name>  the open sessions of one participant
 
+SET job-sessions:<job> has the open sessions that a cancel of the job closes.
+
 coordq/fleet/bus/sessions/model.py parses participants and transcript entries by position.
 ]]
 --- @import now, now_text from lib/clock
+--- @import spend_work from lib/work
 --- @import mark_unread from bus/lib/group
+--- @import log_message from jobs/lib/log
+--- @import send_own_signal from tasks/lib/own_signal
 
 local SESSION_FIELDS = {
   'state',
@@ -61,6 +70,10 @@ local SESSION_FIELDS = {
   'idle',
   'ttl',
   'until',
+  'failure',
+  'job',
+  'owner',
+  'waiters',
 }
 
 local TO_ALL = '*'
@@ -156,6 +169,22 @@ local function add_turn(session, speaker, recipients, header, body)
   end
 end
 
+-- Adds a turn that an agent has said. Its header gets the session's owner, unless it has its own.
+local function add_spoken_turn(session, speaker, recipients, header, body)
+  if session.owner ~= '' and not string.find(header, ',"q":"', 1, true) then
+    header = string.sub(header, 1, -2) .. ',"q":"' .. session.owner .. '"}'
+  end
+  add_turn(session, speaker, recipients, header, body)
+  if string.find(header, ',"j":"', 1, true) then
+    log_message(
+      session_stream(session.id),
+      session.turn .. '-0',
+      header .. '\n' .. body,
+      recipients
+    )
+  end
+end
+
 -- Adds a system message to the transcript. `kind` is "joined", "left" or "closed".
 local function add_notice(session, kind, about, speaker)
   local header = { i = session.id .. '/' .. (session.turn + 1), k = kind }
@@ -182,6 +211,23 @@ local function pass_turn(session, name, turn_to_answer)
   redis.call('HSET', session_key, 'next', session.next, 'turn_to_answer', turn_to_answer)
 end
 
+-- Returns how a session has ended as JSON, or nil while it is open and no speaker has failed.
+local function ending_of(session)
+  if session.state == 'open' and session.failure == '' then return nil end
+  return cjson.encode({ why = session.why, failure = session.failure })
+end
+
+local function resume_waiters(session)
+  if session.waiters == '' then return end
+  for id in string.gmatch(session.waiters, string.rep('.', LENGTH.ID)) do
+    send_own_signal(id, OWN_SIGNAL.SESSION .. session.id, ending_of(session))
+    spend_work(WORK.PER_TRANSITION)
+  end
+  session.waiters = ''
+  redis.call('HDEL', KEYS[1] .. 'bus:session:' .. session.id, 'waiters')
+  redis.call('ZREM', KEYS[1] .. 'due', DUE.SESSION .. session.id)
+end
+
 -- Closes a session. No more turns can be added, but participants can still read the transcript.
 local function close_session(session, why)
   local participants = participants_of(session.id, PARTICIPANT.JOINED)
@@ -200,6 +246,17 @@ local function close_session(session, why)
   for _, participant in ipairs(participants) do
     redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. participant.name, session.id)
   end
+  if session.job ~= '' then
+    redis.call('SREM', KEYS[1] .. 'job-sessions:' .. session.job, session.id)
+  end
+  resume_waiters(session)
+end
+
+local function cancel_session(id)
+  local session = load_session(id)
+  if not session or session.state ~= 'open' then return end
+  close_session(session, 'cancelled')
+  spend_work(15 + 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id))
 end
 
 -- Closes an open session that has reached its turn limit. The closing notice adds one more turn.
@@ -223,11 +280,14 @@ end
 -- stuck until its idle timeout.
 local function record_failed_speaker(session, name, entry_id, reason)
   if not session or session.state ~= 'open' then return end
-  local failure = name .. ' ' .. string.match(reason, '^[^\31]*')
-  redis.call('HSETNX', KEYS[1] .. 'bus:session:' .. session.id, 'failure', failure)
+  if session.failure == '' then
+    session.failure = name .. ' ' .. string.match(reason, '^[^\31]*')
+    redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'failure', session.failure)
+  end
   if session.next == name and session.turn_to_answer .. '-0' == entry_id then
     close_session(session, 'speaker-failed')
   end
+  resume_waiters(session)
 end
 
 -- Closes a session that has timed out, without waiting for a supervisor. Returns the session.
@@ -241,6 +301,15 @@ local function close_if_over(session)
     close_session(session, is_late and 'deadline' or 'idle')
   end
   return session
+end
+
+-- Closes a session that has timed out, or else sets the timer that calls this function again. A
+-- task that waits for the session thus needs no supervisor.
+local function check_timeout(id)
+  local session = close_if_over(load_session(id))
+  local is_awaited = session and session.waiters ~= ''
+  local due = is_awaited and redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', id)
+  if due then redis.call('ZADD', KEYS[1] .. 'due', due, DUE.SESSION .. id) end
 end
 
 -- Returns nil if an agent may join a session. Otherwise returns 'nobody' if the agent has no
@@ -297,10 +366,13 @@ return {
   is_participant = is_participant,
   write_participant = write_participant,
   touch_session = touch_session,
-  add_turn = add_turn,
+  add_spoken_turn = add_spoken_turn,
   add_notice = add_notice,
   pass_turn = pass_turn,
+  ending_of = ending_of,
   close_session = close_session,
+  cancel_session = cancel_session,
+  check_timeout = check_timeout,
   close_after_last_turn = close_after_last_turn,
   record_if_question_failed = record_if_question_failed,
   record_failed_speaker = record_failed_speaker,

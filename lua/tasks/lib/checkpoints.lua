@@ -19,6 +19,7 @@ HASH checkpoint:<id>, which exists while the record has FLAG.HAS_CHECKPOINT:
                  tasks/lib/signal_queue
   first_requests JSON: the first approval request of each key, see tasks/resolve_approval
   stopped_wait   the wait that a cancellation or timeout interrupted, until the task has cleaned up
+  coordq.<...>   a signal that came before its wait, see tasks/lib/own_signal
   o:<step>       set if the step has emitted output, see tasks/emit
 
 coordq/work/journal/saved_state.py parses the lines of `state` by position.

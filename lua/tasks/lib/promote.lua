@@ -9,6 +9,7 @@ Whenever a worker asks for tasks, that call also fires as many due timers as its
 (lib/work) allows. If no worker is asking, the supervisor fires them.
 ]]
 --- @import now from lib/clock
+--- @import check_session_timeout from lib/features
 --- @import add_event from lib/event
 --- @import set_work_left, spend_work, work_left from lib/work
 --- @import flows/lib/propagate_completion as flows
@@ -171,6 +172,11 @@ local function run_due()
     end
   end
 
+  local function handle_without_task(kind, id)
+    if kind == DUE.SESSION then check_session_timeout(id) end
+    if kind == '' or kind == DUE.WAIT_TIMEOUT then add_unreadable_dead_letter(id) end
+  end
+
   local function handle(member)
     -- The timer's kind is its first letter. A plain task ID begins with a digit, so its kind is "".
     local kind = string.match(member, '^%l?')
@@ -199,8 +205,8 @@ local function run_due()
       flows.propagate({ flows.resume(id, task) })
     elseif task then
       handle_for_task(kind, task)
-    elseif kind == '' or kind == DUE.WAIT_TIMEOUT then
-      add_unreadable_dead_letter(id)
+    else
+      handle_without_task(kind, id)
     end
   end
 

@@ -23,6 +23,7 @@ This module manages the flags PURGED, CANCELLED_WITH_PARENT, RELEASED_NEEDS, HAS
 OUTCOME_USED.
 ]]
 --- @import now, now_text from lib/clock
+--- @import close_cancelled_session from lib/features
 --- @import spend_work, work_left from lib/work
 --- @import leave_job from jobs/lib/members
 --- @import forget_earlier_rounds from journal/lib/earlier_rounds
@@ -184,7 +185,29 @@ function retention.cancel_children(task)
   retention.review(task.id)
 end
 
+-- Passes a cancel on from a task that has ended. If it has failed, its children and its questions
+-- continue until now.
+function retention.cancel_after_end(task)
+  if task.state == STATE.FAILED then
+    redis.pcall('HSET', key('spawned:', task.id), 'cancelled_version', task.version)
+  end
+  if has_flag(task, FLAG.NEEDS_OTHERS) then retention.cancel_children(task) end
+end
+
+-- Cancels a session or the task of a durable listener, because its owner is cancelled. See
+-- tasks/adopt.
+function retention.cancel_adopted(id, cancel)
+  if is_on_other_shard(id) then return send_to_shard(id, 'cancel-adopted', id) end
+  local task = load_record(id)
+  if not task then return close_cancelled_session(id) end
+  if has_ended(task) then return retention.cancel_after_end(task) end
+  cancel(task, 'the task that asked it, or that opened its session, was cancelled')
+end
+
 function retention.cancel_child(parent, id, cancel)
+  if redis.pcall('HEXISTS', key('spawned:', parent.id), 'a:' .. id) == 1 then
+    return retention.cancel_adopted(id, cancel)
+  end
   local needed_as = tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id))
   if needed_as ~= NEEDED_AS.CHILD then return end
   if is_on_other_shard(id) then return send_to_shard(id, 'cancel-child', id, parent.id) end
@@ -198,7 +221,7 @@ function retention.cancel_child(parent, id, cancel)
   -- FLAG.PARENT_FAILED means that the child ended because a dependency did not succeed, such as a
   -- sibling that was cancelled a moment ago. Treat such a child as cancelled with its parent too.
   if has_flag(child, FLAG.PARENT_FAILED) then write_flag(child, FLAG.CANCELLED_WITH_PARENT) end
-  if has_flag(child, FLAG.NEEDS_OTHERS) then retention.cancel_children(child) end
+  retention.cancel_after_end(child)
 end
 
 -- Cancels a page of a task's children, and returns true when done. Stops early if the parent has

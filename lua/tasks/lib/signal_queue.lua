@@ -14,6 +14,9 @@ sender's time in milliseconds, which is compared with the time in a task's ID.
 A task's *position* is the number of the last signal that it received. A task with a handler stores
 its position in checkpoint:<id>.
 
+A signal that coordq sends to one task waits in that task's checkpoint instead; see
+tasks/lib/own_signal.
+
 A flow may have several nodes that wait for the same signal in sequence, numbered by
 OPTION.SIGNAL_OCCURRENCE. Each node stores its position in the field "signal <name> <occurrence>" of
 flow:<id>, and the next node continues from there.
@@ -24,6 +27,10 @@ flow:<id>, and the next node continues from there.
 
 local function signal_value_key(name, number)
   return KEYS[1] .. 'signal-value:' .. name .. ':' .. number
+end
+
+local function is_own(name)
+  return string.sub(name, 1, 7) == 'coordq.'
 end
 
 local KEPT_SIGNALS_MAX = 1000
@@ -81,6 +88,8 @@ end
 -- Returns the value and sequence number of a task's oldest stored signal whose number is above
 -- `position`, or nil.
 local function next_signal(task, name, position)
+  local own = is_own(name) and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, name)
+  if own then return own, '1' end
   local key = KEYS[1] .. 'signal:' .. name
   local after = string.match(tostring(position), '^%d+$') or '0'
   while true do
@@ -124,6 +133,9 @@ end
 -- Records that a task has received the stored signal `number`, so that the signal is not delivered
 -- to this task again. This sets a flag on `task`, so the caller must save the task's record.
 local function consume_signal(task, name, number, positions)
+  if is_own(name) and redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, name) == 1 then
+    return
+  end
   positions[name] = number
   save_checkpoint(task, 'signals', cjson.encode(positions))
 end

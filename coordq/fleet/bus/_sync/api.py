@@ -48,6 +48,7 @@ from coordq.fleet.bus.copies._sync.reader import CopyReader
 from coordq.fleet.bus.copies.model import MessageCopy
 from coordq.fleet.bus.dead_letters._sync.api import BusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
+from coordq.fleet.bus.owners import owner_of_caller
 from coordq.fleet.bus.publishing import TIMEOUT_S, Item, OverflowPolicy, PublishResult
 from coordq.fleet.bus.subscriptions._sync.group_member import GroupMember
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PREFETCH, PrefetchBuffer
@@ -507,6 +508,8 @@ class BusAPI(APIBase):
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publishing.new_message_id(channel, self._shards))
+        if owner_id := owner_of_caller(self._namespace):
+            options["owner_id"] = owner_id
         with self._replies.get().expect() as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
             detector = CycleDetector(self._engine, envelope["kind"])

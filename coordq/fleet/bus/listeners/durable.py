@@ -26,7 +26,9 @@ from coordq.errors import (
 )
 from coordq.fleet.bus.calls.receive import EVENTS
 from coordq.fleet.bus.listeners.delivery_task import task_reply, task_request
+from coordq.fleet.bus.owners import is_withdrawn
 from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
+from coordq.work.handlers.listener import ListenerTask
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.cancel import cancel_task
@@ -98,7 +100,7 @@ class DurableListeners:
 
     async def _is_replaced(self, task: Task, claim: MessageClaim, group: str) -> bool:
         """Cancels a task if a deploy has removed its handler, and returns whether it has."""
-        if claim.listener.durable and task.name == claim.listener.task_name:
+        if isinstance(claim.listener.agent.handlers.get(task.name), ListenerTask):
             return False
         if task.state.ended:
             return str((task.error or {}).get("message")).startswith(REPLACED)
@@ -121,6 +123,7 @@ class DurableListeners:
         result = await operations.enqueue(self._engine, request)
         if is_event:  # Events share their stream entries, have no order and need no reply.
             return Decision(SETTLEMENT.ACK)
+        await is_withdrawn(self._engine, claim, result.id)  # If so, this cancels the task.
         if result.created:
             return _await_task(claim, result.id)
         if task := await self._read(result.id):

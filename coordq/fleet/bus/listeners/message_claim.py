@@ -115,8 +115,8 @@ class MessageClaim:
     """The shards to which this run has published messages."""
     answered: bool = False
     """Whether the final reply has been sent."""
-    is_job_cancelled: bool = False
-    """Whether the consumer has found that the message's job is cancelled."""
+    is_cancelled: bool = False
+    """Whether the consumer has found that the message's job or owner is cancelled."""
     _speaker: SessionSpeaker | None = None
     _reply_nonce: str = ""
     # The executor reads these fields from every claim. For a message, they keep their defaults.
@@ -210,6 +210,12 @@ class MessageClaim:
             )
             holds.append(HeldResource(channel, listener.concurrency, listener.kind, other_kinds))
         return holds
+
+    @property
+    def owner_id(self) -> str:
+        """The task whose cancel stops this listener, or "". See `bus/owners.py`."""
+        message = self.message
+        return "" if self.listener.detached or message.is_clean_up else message.owner_id
 
     @property
     def needs_reply(self) -> bool:

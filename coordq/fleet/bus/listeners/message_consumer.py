@@ -54,8 +54,9 @@ from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntry
 from coordq.fleet.bus.listeners.nonce_expiry import NonceExpiry
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.owners import is_withdrawn
 from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
-from coordq.fleet.bus.sessions.calls import SYSTEM, reject_question
+from coordq.fleet.bus.sessions.calls import SYSTEM, YOUR_TURN, get_session, reject_question
 from coordq.fleet.bus.stand_ins import CHECK_S, StandInTracker
 from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
@@ -74,7 +75,7 @@ REASON_MAX: Final = 200
 TASK_EVENTS: Final = f"{EVENTS}task."
 FLOW_EVENTS: Final = f"{EVENTS}flow."
 RETRY_MS: Final = 1000
-JOB_CANCELLED: Final = "cancelled: its job was cancelled"
+CANCELLED: Final = "cancelled: its job or the task that waits for it was cancelled"
 
 _log = logging.getLogger("coordq.worker")
 
@@ -131,7 +132,7 @@ class MessageConsumer:
         self._groups = self.groups.listeners
         self._stand_ins = StandInTracker(engine, self._groups)
         self._refusals = BackgroundTasks()
-        """The asyncio tasks that reroute or dead-letter messages that no local listener handles."""
+        """The asyncio tasks that ask Redis before they queue, reroute or dead-letter a message."""
         self._nonces = NonceExpiry(engine)
         self._durable = DurableListeners(engine, self.groups)
         self._loops = BackgroundTasks()
@@ -333,6 +334,51 @@ class MessageConsumer:
             if reason:
                 self._refusals.start(self._give_up(consumer, entry, message, reason))
                 return
+        if message.turn and (speaker := self._speaker_of(group, message)):
+            self._refusals.start(self._dispatch_turn(consumer, entry, message, speaker, listener))
+        else:
+            self._give_to(listener, consumer, entry, message, nth)
+
+    def _speaker_of(self, group: str, turn: Message) -> Listener | None:
+        """Returns the agent's listener for the turns that it has to answer, if it has one."""
+        listener = self.groups.own_listener(group, turn.channel, YOUR_TURN)
+        return listener if listener and listener.kind == YOUR_TURN else None
+
+    async def _dispatch_turn(
+        self,
+        consumer: ShardConsumer,
+        entry: ReceivedEntryState,
+        turn: Message,
+        speaker: Listener,
+        other: Listener | None,
+    ) -> None:
+        """Gives a turn to `speaker` if the agent has to answer it, and otherwise to `other`."""
+        received = entry.received
+        try:
+            view, _ = await self._engine.run(get_session(turn.channel[1:]))
+        except CoordqError:
+            consumer.end_message(entry, SETTLEMENT.RETURN, delay_ms=RETRY_MS)
+            return
+        is_next = (view.next_speaker, view.turn_to_answer) == (received.group[1:], turn.turn)
+        if not self._open:
+            consumer.end_message(entry, SETTLEMENT.RETURN)
+        elif received.task_id or (is_next and view.state == "open"):
+            self._give_to(speaker, consumer, entry, turn, 0)
+        elif other is None and view.order == "round-robin" and not turn.reply_to:
+            consumer.end_message(entry, SETTLEMENT.ACK)
+        else:
+            self._give_to(other, consumer, entry, turn, 0)
+        self._dispatcher.start_ready()
+
+    def _give_to(
+        self,
+        listener: Listener | None,
+        consumer: ShardConsumer,
+        entry: ReceivedEntryState,
+        message: Message,
+        nth: int,
+    ) -> None:
+        group = self._stand_ins.own_group(entry.received.group)
         is_session_notice = message.turn and message.kind in SYSTEM
         if is_session_notice and not (listener and listener.kind):
             # A notice such as "joined" only goes to a listener declared for exactly that kind.
@@ -348,7 +394,7 @@ class MessageConsumer:
     def _queue_or_defer(self, consumer: ShardConsumer, claim: MessageClaim) -> None:
         """Queues a message for its listener, or hands it back to Redis if the listener is full."""
         received = claim.entry.received
-        limits = consumer.limits[received.group]
+        limits = consumer.limits.setdefault(received.group, {})
         route = self.groups.routes[claim.listener.name]
         # `limits` was computed before the fetch, and may lack this listener. That happens if the
         # listener's agent has only since become the stand-in for this mailbox. Look up the
@@ -520,7 +566,7 @@ class MessageConsumer:
             if metrics.records_runs:
                 running = _timed(claim, running)
             outcome = await running
-            if claim.is_job_cancelled and outcome and outcome.kind != "succeeded":
+            if claim.is_cancelled and outcome and outcome.kind != "succeeded":
                 return await self._drop(consumer, claim)
             if outcome and claim.needs_reply:
                 problem = await self._answer(claim, outcome)
@@ -544,7 +590,7 @@ class MessageConsumer:
         """Drops a cancelled message, or leaves it to a task. Returns False if it has to run."""
         # A message that has a task waits for it, even if that task only has to clean up.
         has_task = bool(claim.entry.received.task_id)
-        if not has_task and await self._is_of_cancelled_job(claim):
+        if not has_task and await self._is_cancelled(claim):
             await self._drop(consumer, claim)
             return True
         if not has_task and not claim.listener.durable:
@@ -555,39 +601,42 @@ class MessageConsumer:
             consumer.end_message(claim.entry, action, delay_ms=delay_ms, reason=reason)
         return decision is not None
 
-    async def _is_of_cancelled_job(self, claim: MessageClaim) -> bool:
-        """Returns whether a message's job is cancelled. If not, the job is watched from now on."""
+    async def _is_cancelled(self, claim: MessageClaim) -> bool:
+        """Returns whether a message's job or owner is cancelled. If not, both are watched."""
         spec = claim.spec
-        if not spec.job or spec.is_clean_up:
+        job_id = "" if spec.is_clean_up else spec.job
+        if not job_id and not claim.owner_id:
             return False
         if self._job_watch is None or self._job_watch.done():
-            self._job_watch = Context().run(self._loops.keep_running, self._stop_cancelled_jobs)
+            self._job_watch = Context().run(self._loops.keep_running, self._stop_cancelled)
         # While Redis is silent, the listener runs like any other whose message has arrived.
         with suppress(RedisUnreachable):
-            shard = shard_of(spec.job) % self._engine.shards
-            claim.is_job_cancelled = await self._jobs.is_cancelled(spec.job, shard)
-        return claim.is_job_cancelled
+            if job_id:
+                shard = shard_of(job_id) % self._engine.shards
+                claim.is_cancelled |= await self._jobs.is_cancelled(job_id, shard)
+            claim.is_cancelled |= await is_withdrawn(self._engine, claim)
+        return claim.is_cancelled
 
-    async def _stop_cancelled_jobs(self) -> None:
-        """Stops the running listeners of cancelled jobs. Ends when no listener of a job runs."""
+    async def _stop_cancelled(self) -> None:
+        """Stops the listeners of cancelled messages. Ends when none runs that can be cancelled."""
         while True:
             await asyncio.sleep(FRESH_S)
-            claims = [one for one in self._dispatcher.running.values() if one.message.job_id]
+            claims = [one for one in self._dispatcher.running.values() if _needs_check(one)]
             if not claims:
                 return
-            await asyncio.gather(*map(self._is_of_cancelled_job, claims))
+            await asyncio.gather(*map(self._is_cancelled, claims))
             for claim in claims:
-                if claim.is_job_cancelled:
+                if claim.is_cancelled:
                     self._executor.cancel(claim.key, "cancelled")
 
     async def _drop(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
-        """Discards a message of a cancelled job. It has not failed, so it is no dead letter."""
+        """Discards a cancelled message. It has not failed, so it is no dead letter."""
         if claim.needs_reply:
             with suppress(CoordqError):  # The asker is usually being cancelled too.
-                await self._engine.run(reject_question(claim.message, claim.group, JOB_CANCELLED))
+                await self._engine.run(reject_question(claim.message, claim.group, CANCELLED))
         self._messages_ended += 1
         self._nonces.add(claim)
-        consumer.end_message(claim.entry, SETTLEMENT.DROP, reason=JOB_CANCELLED)
+        consumer.end_message(claim.entry, SETTLEMENT.DROP, reason=CANCELLED)
         return False
 
     async def _add_tenant(self, claim: MessageClaim) -> bool:
@@ -677,7 +726,9 @@ class MessageConsumer:
 
 
 def _needs_check(claim: MessageClaim) -> bool:
-    return bool(claim.message.job_id or claim.listener.durable or claim.entry.received.task_id)
+    """Returns whether a message can be cancelled, or is handled by a task."""
+    has_task = claim.listener.durable or claim.entry.received.task_id
+    return bool(has_task or claim.message.job_id or claim.message.owner_id)
 
 
 def _reason(outcome: TaskOutcome) -> str:

@@ -21,7 +21,7 @@ from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
 from coordq.fleet.bus.sessions.model import SessionView, Turn, read_turn, read_view
 from coordq.work.handlers.message_body import plain_body
-from coordq.work.tasks.origin import Origin
+from coordq.work.tasks.origin import NO_ORIGIN, Origin
 
 ORDERS: Final = ("free", "round-robin")
 TURNS: Final = 1_000
@@ -40,6 +40,8 @@ PAGE: Final = 500
 LIST_PAGE: Final = 50
 SYSTEM: Final = ("joined", "left", "closed")
 """Kinds of turns that coordq adds itself."""
+YOUR_TURN: Final = "your-turn"
+"""The `kind` of a listener that gets only the turns that it must answer in a round-robin order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,10 @@ def open_session(
     about: bytes,
     rules: SessionRules,
     participants: Sequence[tuple[str, str]],
+    *,
+    origin: Origin = NO_ORIGIN,
+    owner_id: str = "",
+    first_turn: OutgoingMessage | None = None,
 ) -> Call[None]:
     """Opens a session. The call is idempotent.
 
@@ -92,6 +98,12 @@ def open_session(
         "idle_ms": round(rules.idle_s * 1000),
         "ttl_ms": round(rules.kept_s * 1000),
         "until_ms": round(rules.deadline_s * 1000),
+        "job": origin.job,
+        "tenant": origin.tenant,
+        "owner": owner_id,
+        "cancels": int(not origin.is_clean_up),
+        "header": first_turn.header if first_turn else "",
+        "body": first_turn.body if first_turn else "",
         "participants": [word for name_and_role in participants for word in name_and_role],
     }
     shard = shard_of(session_id)
@@ -136,6 +148,7 @@ def append_turn(
     to: Sequence[str] = (),
     expected_turn: int = -1,
     answers: tuple[str, str, str] = ("", "", ""),
+    is_last: bool = False,
 ) -> Call[SentTurn]:
     """Appends a turn. The call is idempotent, even if it is repeated much later.
 
@@ -169,6 +182,7 @@ def append_turn(
         "delivery": delivery,
         "header": message.header,
         "body": message.body,
+        "is_last": int(is_last),
     }
     return named_call("sessions/append_turn", shard_of(session_id), args, read)
 
@@ -227,6 +241,17 @@ def close(session_id: str, reason: str) -> Call[None]:
     """Closes a session. Running the call may raise NotFound (session-not-found)."""
     read = partial(_check_reply, session_id, detail="")
     return Call("sessions/close", shard_of(session_id), (session_id, reason), read)
+
+
+def watch(session_id: str, task_id: str) -> Call[str]:
+    """Lets a task wait for a session. Returns how the session has ended as JSON, or else ""."""
+
+    def read(reply: Any) -> str:
+        outcome, ending = reply
+        _check_reply(session_id, outcome, "")
+        return str(ending)
+
+    return Call("sessions/watch", shard_of(session_id), (session_id, task_id), read)
 
 
 def get_session(
@@ -302,6 +327,7 @@ _ERRORS: Final[dict[str, tuple[str, str, str]]] = {
     ),
     "busy": ("session-full", "{detail!r} takes part in 1,000 sessions already.", "name"),
     "crowded": ("session-full", "Session {id} has the maximum number of participants.", ""),
+    "watched": ("session-full", "20 tasks wait for session {id} already.", ""),
     "stranger": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
     "absent": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
     "not-yours": (

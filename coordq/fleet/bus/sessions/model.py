@@ -92,7 +92,7 @@ class SessionView(JSONFields):
     """Why the session was closed.
 
     This is the reason passed to `close`, or one of "empty", "idle", "deadline", "max-turns",
-    "max-bytes" and "speaker-failed".
+    "max-bytes", "speaker-failed" and "cancelled".
     """
     order: str
     """Either "free" (anyone may speak at any time) or "round-robin" (participants take turns)."""
@@ -112,6 +112,11 @@ class SessionView(JSONFields):
     """The current, invited and former participants. `sessions.list` leaves this empty."""
     updated_ms: int = 0
     """When the last turn was added, in milliseconds since 1970. Only `sessions.list` sets this."""
+    turn_to_answer: int = 0
+    """The number of the turn that `next_speaker` has to answer."""
+    job_id: str = ""
+    """The job that opened the session, or "" if it was opened from outside a job."""
+    tenant: str = ""
 
     @property
     def joined(self) -> tuple[str, ...]:
@@ -184,6 +189,9 @@ def read_view(
         participant_count=participant_count,
         participants=participants,
         updated_ms=round(updated_ms),
+        turn_to_answer=number("turn_to_answer"),
+        job_id=fields.get("job", ""),
+        tenant=fields.get("tenant", ""),
     )
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.text_format import one_line
+from coordq.work.tasks.stored_waits import describe_own_signal
 
 if TYPE_CHECKING:
     from coordq.work.tasks.events.model import Event
@@ -118,7 +119,7 @@ def _suspended(event: Event) -> str:
     reasons = {
         "tasks": "other tasks",
         "approval": "an approval",
-        "signal": f"the signal {name!r}",
+        "signal": describe_own_signal(name) or f"the signal {name!r}",
         "time": "its time",
         "first": "the first of several things",
     }

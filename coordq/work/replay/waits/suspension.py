@@ -238,6 +238,14 @@ class Suspension:
         call = next(iter(self._blocked), None)
         return call is not None and (await self._activity(call)).races_work
 
+    async def is_undisturbed(self, call: WaitCall) -> bool:
+        """Returns whether a wait has no timer, race or resource that a suspension would break."""
+        await call.scope.order.settle()
+        handler = await self._activity(call)
+        has_timer = handler.has_timeout or handler.has_timeout_around_wait or handler.races_timer
+        is_in_background = handler.is_busy and not handler.awaits_wait
+        return not (has_timer or is_in_background or handler.races_work or handler.holds_resource)
+
     async def block(self, call: WaitCall) -> None:
         """Blocks a wait until the run is suspended, and then raises `Suspended`.
 
@@ -520,7 +528,7 @@ class Suspension:
     async def _inspect_handler(self, call: WaitCall) -> Activity:
         run = self._run
         if isinstance(call.caller, threading.Thread) or (call.framework and run.main_thread):
-            callers = {blocked.caller for blocked in self._blocked}
+            callers = {blocked.caller for blocked in (call, *self._blocked)}
             if run.main_thread is None or run.main_thread in callers:
                 return Activity(awaits_wait=True)
             await asyncio.sleep(POLL_S)  # Give the pool's other threads time to reach their waits.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -72,6 +72,11 @@ class WaitCall(DurableCall):
         self.replaces = ""
         """The name of the stored approval that this call replaces with a different proposal."""
         self.outcomes_before = run.waits.outcome_count
+        self.begin: Begin | None = None
+
+
+type Begin = Callable[[WaitCall], Awaitable[Entry | None]]
+"""Starts what a wait is for, unless the journal has its outcome. It may return the outcome."""
 
 
 class Waits:
@@ -121,9 +126,11 @@ class Waits:
         task_ids = [other.key for other in wait.alternatives if other.kind == "tasks"]
         return self._winner_of(WaitCall(self._run, wait, task_ids))
 
-    def value_of(self, wait: Suspended) -> Coroutine[Any, Any, Any]:
+    def value_of(self, wait: Suspended, begin: Begin | None = None) -> Coroutine[Any, Any, Any]:
         """Returns a coroutine that waits for a signal, an approval or a time."""
-        return self._value_of(WaitCall(self._run, wait))
+        call = WaitCall(self._run, wait)
+        call.begin = begin
+        return self._value_of(call)
 
     def results_of(
         self, wait: Suspended, task_ids: Sequence[str], *, single: bool, return_errors: bool
@@ -221,6 +228,8 @@ class Waits:
                 self._run.claim.id,
                 call.wait.key,
             )
+        if call.begin is not None and (entry := await self._begin(call, call.begin)):
+            return entry
         while call.stored is None:
             await self._run.spawns.replace_lost_children()
             if call.task_ids and (entry := await self._read_tasks(call)):
@@ -228,6 +237,17 @@ class Waits:
             await self.suspension.block(call)
         await call.scope.deliver(call, call.stored)
         return call.stored
+
+    async def _begin(self, call: WaitCall, begin: Begin) -> Entry | None:
+        try:
+            entry = await begin(call)
+        except CoordqError as error:
+            await call.scope.refuse(call, error)
+            raise
+        if entry is not None:
+            await call.scope.store(call, entry)
+            await call.scope.receive(call, entry)
+        return entry
 
     # -- Waiting for other tasks -------------------------------------------------------------------
 

@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from random import randrange
 from typing import Any, Final
+from zlib import crc32
 
 from coordq.base import tracing
 from coordq.base.clock import monotonic
 from coordq.base.durations import Duration
-from coordq.base.handler_state import waiting
-from coordq.base.ids import new_id, shard_of
+from coordq.base.handler_state import current_step, waiting
+from coordq.base.ids import child_id, new_id, shard_of
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import keys
@@ -34,7 +35,7 @@ from coordq.errors import (
     is_error,
 )
 from coordq.fleet.bus import keys as bus_keys
-from coordq.fleet.bus import publishing
+from coordq.fleet.bus import owners, publishing
 from coordq.fleet.bus._sync.operations import add_session_mailbox, publish_messages
 from coordq.fleet.bus._sync.sender_budgets import pass_on_budgets
 from coordq.fleet.bus.calls.publish import Reply, read_replies, reply_address
@@ -51,11 +52,12 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
-from coordq.work.handlers.repeats import calling_task
+from coordq.work.handlers.repeats import calling_task, outgoing, position_in_task
 from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 from coordq.work.tasks._sync.earlier_output import flush_earlier_output
 from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.origin import Origin, current_tenant
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
 
 OnPart = Callable[[Any], None]
@@ -68,6 +70,9 @@ _log = logging.getLogger("coordq")
 
 class Session(APIBase):
     """A handle to a conversation, for one participant or for a read-only observer."""
+
+    _is_session = True
+    """Lets `ctx.wait_for` tell this object from the handle of a task."""
 
     def __init__(self, engine: Engine, speaker: SessionSpeaker) -> None:
         super().__init__(engine)
@@ -93,6 +98,7 @@ class Session(APIBase):
         to: str | Sequence[str] | None = None,
         kind: str = "say",
         expected_turn: int | None = None,
+        close: bool = False,
         **envelope: Any,
     ) -> SentTurn:
         """Sends the next turn to all other participants, or to those in `to`.
@@ -102,6 +108,7 @@ class Session(APIBase):
         Args:
             expected_turn: If given, the turn is sent only if the session's latest turn has this
                 number.
+            close: Closes the session with this turn, so that no speaker begins another one.
             **envelope: Fields of a message, such as correlation_id, causation_id and schema.
 
         Raises:
@@ -114,7 +121,15 @@ class Session(APIBase):
         """
         arguments.check_turn_fields(envelope)
         names = arguments.recipients(to)
-        return self._say(body, kind=kind, to=names, expected_turn=expected_turn, **envelope)
+        envelope |= {"kind": kind, "to": names, "expected_turn": expected_turn, "is_last": close}
+        # The journal remembers a task's turn, because a replay may come after the session is gone.
+        call = outgoing([body], lambda _: (f"turn in {self.id}", dump([kind, names, body])))
+        if call is None:
+            return self._say(body, **envelope)
+        nonce = self._speaker.nonce(kind, names, body)
+        turns = [self._say(body, nonce=nonce, **envelope) for _ in call.positions]
+        turn, message_id = call.complete([(one.turn, one.id) for one in turns], lambda *row: row)[0]
+        return SentTurn(turn, message_id)
 
     def _say(
         self,
@@ -125,6 +140,7 @@ class Session(APIBase):
         expected_turn: int | None = None,
         nonce: str = "",
         reply: bool = False,
+        is_last: bool = False,
         **envelope: Any,
     ) -> SentTurn:
         """Sends the next turn.
@@ -143,6 +159,7 @@ class Session(APIBase):
         message_id = new_id(shard)
         if reply:
             header["reply_to"] = reply_address(shard, message_id)
+            header["owner_id"] = owners.owner_of_caller(self._namespace)
         to = [check_name("agent", name) for name in to]
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
         pass_on_budgets(self._engine)
@@ -154,7 +171,13 @@ class Session(APIBase):
                 self.id, content, lambda: nonce or self._speaker.nonce(kind, to, body)
             ) as turn_nonce:
                 call = calls.append_turn(
-                    self.id, self.agent, message, nonce=turn_nonce, to=to, expected_turn=expected
+                    self.id,
+                    self.agent,
+                    message,
+                    nonce=turn_nonce,
+                    to=to,
+                    expected_turn=expected,
+                    is_last=is_last,
                 )
                 sent = self._engine.run(call)
             add_to_span([sent])
@@ -371,7 +394,11 @@ class Session(APIBase):
 
     def close(self, reason: str = "closed") -> None:
         """Closes the session. Existing turns are still delivered, and kept for its `retention`."""
-        self._engine.run(calls.close(self.id, reason))
+        call = outgoing([reason], lambda _: (f"close of {self.id}", b"null"))
+        if call is None or call.positions:
+            self._engine.run(calls.close(self.id, reason))
+        if call is not None:
+            call.complete([(self.id,)] * len(call.positions), lambda *row: row)
 
     # -- Reading a session's state and transcript --------------------------------------------------
 
@@ -473,6 +500,7 @@ class SessionsAPI(APIBase):
         participants: Participants = (),
         agent: str = "",
         order: str = "free",
+        first_turn: Any = None,
         max_turns: int = calls.TURNS,
         max_bytes: int = calls.BYTES,
         max_participants: int = calls.PARTICIPANTS,
@@ -483,6 +511,8 @@ class SessionsAPI(APIBase):
     ) -> Session:
         """Opens a session about a subject.
 
+        A replay of a task gets the same session again. Cancelling that task or its job closes it.
+
         Args:
             about: The subject, as any JSON value.
             participants: The initial participants, as names, (name, role) pairs or a mapping.
@@ -490,6 +520,8 @@ class SessionsAPI(APIBase):
             agent: The agent that opens and joins the session. The returned object speaks for it.
             order: "free", or "round-robin": participants speak in turn, in the order of joining.
                 Defaults to "free".
+            first_turn: The body of a turn that starts the conversation. Without `agent`, the caller
+                takes no part in it, and the first participant is the next speaker.
             max_turns: The session closes after this many turns, with the reason `max-turns`.
                 Defaults to 1000.
             max_bytes: The maximum total size of all turns. A turn that exceeds it is rejected,
@@ -516,16 +548,54 @@ class SessionsAPI(APIBase):
             kept_s=to_seconds("retention", retention),
             deadline_s=to_seconds("deadline", deadline),
         )
-        session = self.get(new_id(randrange(self._shards)) if id is None else id, agent=agent)
-        opener = session.agent
         listed = parse_participants(participants)
-        if opener and opener not in dict(listed):
-            listed.insert(0, (opener, ""))
-        call = calls.open_session(session.id, opener, dump(about), rules, listed)
-        if opener:
-            add_session_mailbox(self._engine, opener)
+        if agent and agent not in dict(listed):
+            listed.insert(0, (check_name("agent", agent), ""))
+        session_id = arguments.check_session(self._new_id(listed) if id is None else id)
+        # A retried step opens a new session, since the failed attempt may have closed its own.
+        is_journaled = current_step.get() is None
+        call = outgoing([listed], lambda _: ("session", dump(listed))) if is_journaled else None
+        if call is None or call.positions:
+            self._open(session_id, agent, about, rules, listed, first_turn)
+        if call is not None:
+            (session_id,) = call.complete([(session_id,)] * len(call.positions), lambda *row: row)[
+                0
+            ]
+        return self.get(session_id, agent=agent)
+
+    def _new_id(self, participants: object) -> str:
+        """Returns an ID for a session. A task gets the same one again after a crash."""
+        ctx = calling_task()
+        if ctx is None:
+            return new_id(randrange(self._shards))
+        position, _, _ = position_in_task(f"open {participants}", None).partition(" ")
+        key = f"{position} {participants} {ctx.attempt}"
+        return child_id(ctx.task_id, key, crc32(key.encode()) % self._shards)
+
+    def _open(  # noqa: PLR0917
+        self,
+        session_id: str,
+        agent: str,
+        about: Any,
+        rules: calls.SessionRules,
+        participants: Sequence[tuple[str, str]],
+        first_turn: Any,
+    ) -> None:
+        owner_id = owners.owner_of_caller(self._namespace)
+        origin = Origin.of_caller(self._namespace)._replace(tenant=current_tenant())
+        turn = None
+        if first_turn is not None:
+            envelope: dict[str, Any] = {"kind": "say", "sender": agent, "origin": origin}
+            turn = encode_message(
+                f"~{session_id}", first_turn, shard=shard_of(session_id), **envelope
+            )
+        more: dict[str, Any] = {"origin": origin, "owner_id": owner_id, "first_turn": turn}
+        call = calls.open_session(session_id, agent, dump(about), rules, participants, **more)
+        if agent:
+            add_session_mailbox(self._engine, agent)
         _open_or_join(self._engine, call)
-        return session
+        if owner_id:
+            self._engine.run(owners.adopt(owner_id, session_id))
 
     def get(self, session_id: str, /, *, agent: str = "") -> Session:
         """Returns a session handle without contacting Redis. Pass `agent` to be able to speak."""
