@@ -8,6 +8,11 @@ def job_members(root: str, job_id: str) -> str:
     return f"{root}job-members:{job_id}"
 
 
+def job_sessions(root: str, job_id: str) -> str:
+    """The SET of the open sessions that a cancel of a job closes."""
+    return f"{root}job-sessions:{job_id}"
+
+
 def job_cancelled(root: str, job_id: str) -> str:
     """The expiring STRING that holds the reason for which a job was cancelled."""
     return f"{root}job-cancelled:{job_id}"

@@ -21,7 +21,8 @@ from coordq.fleet.agents.calls import reserve_name
 from coordq.fleet.bus.calls import listener_registry, publish, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
 from coordq.fleet.bus.model import encode_message
-from coordq.fleet.bus.sessions.calls import PARTICIPANTS_MAX
+from coordq.fleet.bus.owners import adopt
+from coordq.fleet.bus.sessions.calls import PARTICIPANTS_MAX, watch
 from coordq.fleet.demand.calls import count_messages
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.supervisor import calls, election_mode, spawner_registry, stored_settings
@@ -267,7 +268,11 @@ async def sessions(run: ScenarioRun) -> None:
         await session.say(run.value())
     await session.transcript()
     await run.client.sessions.list(limit=1000)
+    waiter = await run.client.tasks.enqueue("other", delay=3600)
+    await run.call(adopt(waiter.id, session.id))
+    await run.call(watch(session.id, waiter.id))
     await session.close()
+    await waiter.cancel()
     await run_concurrently(run.call(unsubscribe(0, f"@{name}")) for name in people)
 
 

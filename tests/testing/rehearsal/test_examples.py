@@ -58,6 +58,8 @@ def start(ctx: coordq.SyncContext):
 
 RUNS = [
     Example("a2a_writer", "translate", {"text": "a"}, signals=(("a2a.input", {"text": "de"}),)),
+    Example("haggle", "haggle", {"price": 100}),
+    Example("support_desk", "complain", {"order": 17}),
     Example("answers", "answer", {"question": "Where?"}),
     Example(
         "any_support",
