@@ -120,6 +120,7 @@ if TYPE_CHECKING:
     from coordq.work.jobs.api import AsyncJob as AsyncJob
     from coordq.work.jobs.cost import Bill as Bill
     from coordq.work.jobs.cost import CostGroup as CostGroup
+    from coordq.work.jobs.erase.model import EraseReport as EraseReport
     from coordq.work.jobs.model import JobStatus as JobStatus
     from coordq.work.journal.model import StepRecord as StepRecord
     from coordq.work.journal.output.model import OutputItem as OutputItem
@@ -195,6 +196,7 @@ _MODULE_OF = {
     "ExpertVote": "coordq.coordination.memory.records",
     "Flow": "coordq.work.flows.flow",
     "FlowHandle": "coordq.work.flows._sync.api",
+    "EraseReport": "coordq.work.jobs.erase.model",
     "Job": "coordq.work.jobs._sync.api",
     "JobStatus": "coordq.work.jobs.model",
     "GossipEvent": "coordq.coordination.gossip.model",

@@ -48,6 +48,7 @@ LUA_KEYS = {
     "run-totals:<run>": "What a run has last reported as spent: HASH, expires.",
     "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "How long to keep each large value whose task does not exist: HASH.",
+    "blob-origins": "The job and tenant of each large value, for an erase: HASH, by blob.",
     "blob-owners": "Tasks that received large arguments from a later enqueue: HASH, by blob.",
     "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
     "blobs-purged": "Purged tasks whose large values skip the retention period: SET.",

@@ -48,6 +48,8 @@ class Feature:
 
     The value is the name of a client attribute that has a method `get(task_id)`.
     """
+    erasers: tuple[str, ...] = ()
+    """Subclasses of `AsyncEraser`, which delete what the feature stores for a job or tenant."""
 
 
 FEATURES: Final = {
@@ -62,6 +64,12 @@ FEATURES: Final = {
             "tenants": "coordq.work.tasks.tenants.api:AsyncTenantsAPI",
         },
         on_close={"tasks": "close"},
+        erasers=(
+            "coordq.work.jobs.erase.tasks:AsyncTaskEraser",
+            "coordq.work.jobs.erase.jobs:AsyncJobEraser",
+            "coordq.work.jobs.erase.traces:AsyncTraceEraser",
+            "coordq.work.jobs.erase.tenant:AsyncTenantEraser",
+        ),
     ),
     "jobs": Feature(client={"jobs": "coordq.work.jobs.api:AsyncJobsAPI"}),
     "schedules": Feature(client={"schedules": "coordq.work.schedules.api:AsyncSchedulesAPI"}),
@@ -92,6 +100,7 @@ FEATURES: Final = {
             "sessions": "coordq.fleet.bus.sessions.api:AsyncSessionsAPI",
         },
         on_close={"bus": "close"},
+        erasers=("coordq.fleet.bus.erase:AsyncBusEraser",),
         leader_services=("coordq.fleet.bus.services:BusJanitor",),
     ),
     "consensus": Feature(
@@ -113,6 +122,7 @@ FEATURES: Final = {
     "memory": Feature(
         client={"memory": "coordq.coordination.memory.api:AsyncMemoryAPI"},
         on_close={"memory": "close"},
+        erasers=("coordq.coordination.memory.erase:AsyncEntryEraser",),
         leader_services=(
             "coordq.coordination.memory.services:MemoryJanitor",
             "coordq.coordination.memory.services:WorkRecorder",
@@ -121,6 +131,7 @@ FEATURES: Final = {
     "plans": Feature(
         client={"plans": "coordq.coordination.plans.api:AsyncPlansAPI"},
         on_close={"plans": "close"},
+        erasers=("coordq.coordination.plans.erase:AsyncPlanEraser",),
         leader_services=("coordq.coordination.plans.services:PlanSnapshotter",),
         builtin_tasks=("coordq.coordination.plans.builtin_task:PlanTask",),
     ),

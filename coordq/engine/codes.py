@@ -423,6 +423,8 @@ class FLAG:
     """The task's output was deleted to free memory. See `tasks/lib/delete_journal`."""
     RELEASED_NEEDS: Final = "e"
     """The task was purged or has expired. Its outcome can be read, but it cannot be requeued."""
+    ERASED: Final = "G"
+    """The task was erased, but others still need its record. See `jobs/erase_tasks`."""
 
 
 class OPTION:

@@ -17,6 +17,9 @@ unused, because the task may have lived long after the previous check.
 HASH blob-holds maps each blob name to the time until which the blob must be kept. During the
 retention period, the value is "0 <unused_since_ms>" instead.
 
+HASH blob-origins maps a blob name to "<job> <tenant>", from the first check that finds the task. An
+erase needs that, because the blob may outlive both the task and its line in the history.
+
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  limit     the maximum number of blobs to check
@@ -25,7 +28,8 @@ Returns  {the number of blobs checked, the names of the blobs to delete}
 ]]
 --- @import now from lib/clock
 --- @import owner_of_blob from blobs/lib/adopt
---- @import has_flag, load_record from tasks/lib/record
+--- @import job_of from jobs/lib/members
+--- @import has_flag, load_head, load_record, option from tasks/lib/record
 
 local CHECK_MS = 30000
 -- How often to recheck an unused blob during its retention period, in case the period was
@@ -64,6 +68,13 @@ local function forget_earlier_purge(id)
   end
 end
 
+local function note_origin(name, id)
+  local origins = KEYS[1] .. 'blob-origins'
+  local task = redis.pcall('HEXISTS', origins, name) == 0 and load_head(id)
+  if not task then return end
+  redis.call('HSET', origins, name, job_of(task) .. ' ' .. (option(task, OPTION.TENANT) or ''))
+end
+
 -- Unused blobs must be found even at maxmemory. Starting with a deletion makes Redis accept the
 -- script's later writes.
 redis.call('ZREM', index, unpack(due))
@@ -76,6 +87,7 @@ for _, name in ipairs(due) do
   if not is_of_earlier_round and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then
     redis.call('HSET', holds, name, string.format('%.0f', now + KEEP_MS))
     forget_earlier_purge(id)
+    note_origin(name, id)
   elseif not is_held(name, id) then
     unused[#unused + 1] = name
   end

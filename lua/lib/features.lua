@@ -28,6 +28,11 @@ local function is_started_by_owner(spec)
   return string.find(spec, ' ' .. OPTION.PLAN .. '=', 1, true) ~= nil
 end
 
+-- Returns whether a task is a placeholder that its owner claims through tasks/claim_one.
+local function is_claimed_by_id(task)
+  return task.name == PLAN_TASK.ITEM
+end
+
 -- Calls the hook with this name, if the task has an owner.
 local function notify_owner(hook, task, ...)
   local is_of_plan = task.name == PLAN_TASK.DRIVER
@@ -55,6 +60,7 @@ end
 
 return {
   is_started_by_owner = is_started_by_owner,
+  is_claimed_by_id = is_claimed_by_id,
   notify_owner = notify_owner,
   notify_bus_of_end = notify_bus_of_end,
   close_cancelled_session = close_cancelled_session,

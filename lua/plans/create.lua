@@ -10,8 +10,11 @@ ARGV[3]  trim_after how many edits may accumulate before they are compacted into
 ARGV[4]  window_ms  concurrent writes are reported as a conflict only if they were made within this
                     time of each other; 0 reports them all. Ignored for an existing plan
 ARGV[5]  retention_ms  how long a finished plan is kept. Pass 0 to leave the setting unchanged
+ARGV[6]  tenant     the tenant of the handler that creates the plan, or ""
+ARGV[7]  job        that handler's job, or ""
 
-Returns  the stored settings, {trim_after, window_ms, retention_ms}, where 0 means the default
+Returns  the stored settings, {trim_after, window_ms, retention_ms, tenant, job}, where 0 means the
+         default
 
 A plan that was deleted is not created again with the same id.
 ]]
@@ -25,19 +28,21 @@ A plan that was deleted is not created again with the same id.
 local plan = load_plan(ARG.name)
 if not plan.id then
   if ARG.id == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then
-    return { 0, 0, 0 }
+    return { 0, 0, 0, '', '' }
   end
   local refused = read_only_error()
   if refused then return refused end
   redis.call('ZADD', KEYS[1] .. 'plans', 0, ARG.name)
-  plan.window = ARG.window_ms
+  plan.window, plan.tenant, plan.job = ARG.window_ms, ARG.tenant, ARG.job
   -- stylua: ignore
   redis.call(
     'HSET', plan.key,
     'id', ARG.id,
     'created', whole(now),
     'updated', whole(now),
-    'window', plan.window
+    'window', plan.window,
+    'tenant', plan.tenant,
+    'job', plan.job
   )
 end
 if ARG.trim_after ~= '0' and ARG.trim_after ~= plan.trim_after then
@@ -58,4 +63,6 @@ return {
   plan_number(plan, 'trim_after'),
   plan_number(plan, 'window'),
   plan_number(plan, 'retention'),
+  plan.tenant or '',
+  plan.job or '',
 }

@@ -36,6 +36,7 @@ for _, kind in ipairs({
   'drivers',
   'events',
   'item-tasks',
+  'origins',
   'starts',
   'refreshed',
 }) do

@@ -12,8 +12,8 @@ Returns  {closed, deleted, more}. The first two values count the sessions that w
 --- @import now, now_text from lib/clock
 --- @import stale_epoch_error from lib/epoch
 --- @import spend_work, work_left from lib/work
---- @import close_session, load_session, remove_from_session from sessions/lib/session
---- @import session_stream from sessions/lib/session
+--- @import delete_session from sessions/lib/delete_session
+--- @import close_session, load_session from sessions/lib/session
 
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.
@@ -24,34 +24,12 @@ local due_key = KEYS[1] .. 'bus:sessions:due'
 local closed = 0
 local deleted = 0
 
-local function delete_session(id)
-  for _, group in
-    ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id))
-  do
-    if work_left() <= 0 then return end -- The session stays due, so the next call continues.
-    local participant = string.sub(group, #CHANNEL.MAILBOX + 1)
-    remove_from_session(id, participant)
-    spend_work(6)
-  end
-  redis.call(
-    'UNLINK',
-    KEYS[1] .. 'bus:session:' .. id,
-    KEYS[1] .. 'bus:participants:' .. id,
-    KEYS[1] .. 'bus:turn-nonces:' .. id,
-    KEYS[1] .. 'bus:channel-groups:' .. CHANNEL.SESSION .. id,
-    KEYS[1] .. 'bus:s:' .. session_stream(id)
-  )
-  redis.call('ZREM', KEYS[1] .. 'bus:sessions', id)
-  redis.call('ZREM', due_key, id)
-  deleted = deleted + 1
-end
-
 local due = redis.call('ZRANGEBYSCORE', due_key, '-inf', now_text, 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
   if work_left() <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
-    delete_session(id)
+    if delete_session(id) then deleted = deleted + 1 end
   else
     local is_late = session['until'] > 0 and now >= session['until']
     close_session(session, is_late and 'deadline' or 'idle')

@@ -25,7 +25,7 @@ memory for small tasks. So once a purge has found Redis nearly full, it deletes 
 --- @import remove_from_backlog from tasks/lib/finalize_task
 --- @import ready_list_of from tasks/lib/make_ready
 --- @import gone_marker from tasks/lib/mark_gone
---- @import remove_from_ready_index from tasks/lib/ready_index
+--- @import trim_ready_list from tasks/lib/ready_index
 --- @import add_flag, has_ended, has_flag, load_record, option from tasks/lib/record
 --- @import tasks/lib/retention as retention
 
@@ -54,22 +54,6 @@ local function cancel(id)
   end
   cancelled[#cancelled + 1] = id
   if string.find(task.options, END_NOTICE.HEADER, 1, true) then has_added_hooks = true end
-end
-
--- Removes the outdated entries at the head of a ready list, which may have no worker to do that.
--- Returns how many it has removed.
-local function trim_ready_list(list, most)
-  local key = KEYS[1] .. 'ready:' .. name .. ':' .. list
-  local outdated = 0
-  while outdated < most do
-    local entry = redis.call('LINDEX', key, 0)
-    local task = entry and load_record(string.sub(entry, 1, LENGTH.ID))
-    if not entry or task and task.state == STATE.READY and task.queue == name then break end
-    redis.call('LPOP', key)
-    outdated = outdated + 1
-  end
-  if outdated > 0 and redis.call('EXISTS', key) == 0 then remove_from_ready_index(name, list) end
-  return outdated
 end
 
 local function free_memory(task, is_short_of_memory)
@@ -105,7 +89,7 @@ for at = ARG_INDEX.ids, #ARGV do
 end
 local trims_left = TRIMS_MAX
 for list in pairs(lists) do
-  trims_left = trims_left - trim_ready_list(list, trims_left)
+  trims_left = trims_left - trim_ready_list(name, list, trims_left)
 end
 -- Notify the cancelled tasks' dependents first. Doing so needs the cancelled tasks' records, which
 -- free_cancelled_tasks may delete.

@@ -37,7 +37,7 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.options.builtin_names import PLAN
 from coordq.work.tasks.options.typed import TaskOptionsDict
 from coordq.work.tasks.options.values import to_seconds
-from coordq.work.tasks.origin import current_tenant
+from coordq.work.tasks.origin import Origin, current_tenant
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -96,7 +96,9 @@ class AsyncPlansAPI(AsyncAPIBase):
         window_s = arguments.timeout("conflict_window", conflict_window)
         window_ms = 0 if window_s is None else max(1, math.ceil(window_s * 1000))
         retention_s = 0 if retention is None else to_seconds("retention", retention, zero=False)
-        options = PlanOptions(edits, window_ms, math.ceil(retention_s * 1000))
+        origin = Origin.of_caller(self._namespace)
+        retention_ms = math.ceil(retention_s * 1000)
+        options = PlanOptions(edits, window_ms, retention_ms, origin.tenant, origin.job)
         plans = self._open_plans.get()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return AsyncPlan(self._client, plans, await result_of(opening))

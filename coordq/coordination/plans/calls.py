@@ -7,7 +7,7 @@ snapshot in chunks to replace the stream. The period between two trims is a *gen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 from zlib import crc32
@@ -47,6 +47,9 @@ class PlanOptions:
     trim_after: int = 0
     window_ms: int = 0
     retention_ms: int = 0
+    tenant: str = ""
+    job: str = ""
+    """The job that created the plan. Like `tenant`, it is here so that a replica can restore it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +106,12 @@ def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanO
     If `plan_id` is "", a missing plan is not created.
     """
     args = (plan_id, options.trim_after, options.window_ms, options.retention_ms)
-    return _call("plans/create", cursor, read_into(PlanOptions), *args)
+    return _call("plans/create", cursor, read_into(PlanOptions), *args, options.tenant, options.job)
+
+
+def note_origins(cursor: PlanCursor, origins: Iterable[tuple[str, str]]) -> Call[bool]:
+    """Records who has added items, given as pairs of an item and `<edit> <tenant> <job>`."""
+    return _call("plans/note_origins", cursor, bool, *(text for pair in origins for text in pair))
 
 
 EVENTS_PER_DELTA: Final = 100

@@ -31,6 +31,11 @@ def plan_item_tasks(root: str, name: str) -> str:
     return f"{root}plan-item-tasks:{name}"
 
 
+def plan_origins(root: str, name: str) -> str:
+    """The HASH of the tenant and job that added each item. See lua/plans/note_origins.lua."""
+    return f"{root}plan-origins:{name}"
+
+
 def plan_starts(root: str, name: str) -> str:
     """The ZSET of a plan's started items, in the order in which they were started."""
     return f"{root}plan-starts:{name}"

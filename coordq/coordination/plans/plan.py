@@ -38,7 +38,6 @@ from coordq.coordination.plans.tasks.forecast import forecast_item
 from coordq.coordination.plans.tasks.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.item_updates import next_start
 from coordq.coordination.plans.tasks.model import (
-    CLAIM_TASK,
     ENDED_STATUSES,
     FREE_STATUSES,
     RESTRICTED_EDITOR,
@@ -399,7 +398,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                 options = claim_options(fields, self._shards)
                 start = replace(start, has_own_ttl="result_ttl" in fields["options"])
                 args = claim_args(fields, self.name)
-                request = self._tasks.task_request(CLAIM_TASK, args, options)
+                request = await self._tasks.claim_request(args, options)
                 with suppress(PlanReorderedError):
                     result = await self._start_task(start, request)
                     task = await self._started_task(name, result)

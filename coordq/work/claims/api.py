@@ -39,7 +39,7 @@ from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
-from coordq.work.tasks.calls.budgets import add_to_bills
+from coordq.work.tasks.calls.budgets import add_to_bills, update_budget
 from coordq.work.tasks.calls.claim import as_task_claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
@@ -293,6 +293,8 @@ class AsyncClaimedTask(AsyncAPIBase):
             # another process with the same token finished first.
             latest_status = await self._renew(self._held.lease_ms, leads_to)
             await self._check_repeat(outcome, latest_status)
+        for owner in self._claim.spec.budget_owners(self.id) if units else ():
+            await self._engine.run(update_budget(owner, self._claim.key, units or 0))
         await self._count(outcome, status.ran_ms)
 
     async def _check_repeat(self, outcome: TaskOutcome, status: ClaimStatus) -> None:

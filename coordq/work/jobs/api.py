@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Self
 
+from coordq.base import features
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, shard_of
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import whole
@@ -18,6 +20,7 @@ from coordq.errors import NotFound
 from coordq.work.jobs import bills, calls
 from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs.cost import Bill, CostField, check_fields
+from coordq.work.jobs.erase.model import EraseReport, Owner
 from coordq.work.jobs.members import read_status
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import arguments, operations
@@ -106,6 +109,24 @@ class AsyncJob:
         reader = JobReader(streams.watchers, self.id, after or "")
         return streams.read(reader, arguments.timeout("timeout", timeout))
 
+    async def erase(self, *, timeout: Duration = 30, dry_run: bool = False) -> EraseReport:
+        """Cancels the job, and deletes its tasks, messages, sessions and plans with all their data.
+
+        This scans the whole namespace. If it is interrupted, get the job by `job.id` and repeat it.
+        Memories that the job has added stay, since they belong to its tenant.
+
+        Args:
+            timeout: How long to wait for clean-up steps and running handlers, in seconds. After
+                that, they lose their tasks and messages. The default is 30.
+            dry_run: Whether to only count what would be deleted.
+
+        Raises:
+            InvalidInput: A handler has called this for its own job.
+        """
+        with features.loading:
+            from coordq.work.jobs.erase.erasure import AsyncErasure
+        return await AsyncErasure(self._client, Owner(job=self.id)).run(timeout, dry_run=dry_run)
+
     def __repr__(self) -> str:
         return f"AsyncJob({self.id!r})"
 
@@ -137,7 +158,7 @@ class AsyncJobsAPI(AsyncAPIBase):
             if await self._has_data(task_id):
                 return self._handle(task_id)
         raise NotFound(
-            f"There is no job {task_id}: it never existed, was erased, or ended too long ago. "
+            f"There is no job {task_id}: it never existed, or ended too long ago. "
             "`coordq history info` shows how far back the history reaches.",
             code="job-not-found",
             id=task_id,
@@ -175,7 +196,12 @@ class AsyncJobsAPI(AsyncAPIBase):
         """Returns whether a job exists that is a flow, or has outlived its first task."""
         for shard in range(self._shards):
             root = keys.root(self._namespace, shard)
-            known_by = keys.flow(root, job_id), job_keys.job_members(root, job_id)
-            if await self._engine.execute(shard, "EXISTS", *known_by, job_keys.bill(root, job_id)):
+            known_by = (
+                keys.flow(root, job_id),
+                job_keys.job_members(root, job_id),
+                job_keys.job_cancelled(root, job_id),
+                job_keys.bill(root, job_id),
+            )
+            if await self._engine.execute(shard, "EXISTS", *known_by):
                 return True
         return False

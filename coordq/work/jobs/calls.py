@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call, as_dict
+from coordq.engine.call import Call, as_dict, as_text
+from coordq.errors import UnrecognizedData
 from coordq.work.jobs.cost import CostGroup, read_groups
+from coordq.work.tasks.options.spec import TaskSpec, read_spec
 
+HEADS_MAX: Final = 100
 BILLS_PAGE: Final = 10
 """The most bills that one call reads."""
 
@@ -35,11 +39,6 @@ def get_bills(shard: int, names: Sequence[str]) -> Call[BillParts]:
     return Call("jobs/get_bills", shard, tuple(names), read)
 
 
-def delete_bills(shard: int, tenant: str, names: Sequence[str]) -> Call[int]:
-    """Deletes one shard's parts of the named bills: only those of `tenant`, unless that is ""."""
-    return Call("jobs/delete_bills", shard, (tenant, *names), int)
-
-
 class JobActivity(NamedTuple):
     """What one shard knows of a job. See lua/bus/get_job_activity.lua for the fields."""
 
@@ -58,3 +57,47 @@ def get_activity(shard: int, job_id: str) -> Call[JobActivity]:
 def expire_logs(shard: int) -> Call[bool]:
     """Deletes a page of the logs that jobs no longer need. Returns whether there may be more."""
     return Call("jobs/expire_logs", shard, (), bool)
+
+
+def delete_bill(shard: int, name: str) -> Call[bool]:
+    """Deletes one shard's part of a bill."""
+    return Call("jobs/delete_bill", shard, (name,), bool)
+
+
+class TaskHead(NamedTuple):
+    """The start of a task's record."""
+
+    id: str
+    state: str
+    spec: TaskSpec
+    subject: str
+    """For a task that calls on_end hooks, the ID of the task that has ended. Otherwise ""."""
+
+
+def read_heads(shard: int, ids: Sequence[str]) -> Call[list[TaskHead]]:
+    """Reads up to HEADS_MAX tasks, leaving out those that are erased, missing or damaged."""
+
+    def read(rows: list[list[bytes]]) -> list[TaskHead]:
+        heads = []
+        for task_id, state, spec, subject in rows:
+            with suppress(ValueError, UnrecognizedData):
+                head = TaskHead(as_text(task_id), as_text(state), read_spec(spec), as_text(subject))
+                heads.append(head)
+        return heads
+
+    return Call("jobs/read_heads", shard, tuple(ids), read, raw=True)
+
+
+def read_stream(shard: int, key: str, start: str) -> Call[list[Any]]:
+    """Reads a page of a stream whose key is named without the root."""
+    return Call("jobs/read_stream", shard, (key, start), list)
+
+
+def erase_tasks(action: str, ids: Sequence[str]) -> Call[int]:
+    """Cancels or deletes tasks of one shard. The call returns how many it has handled."""
+    return Call("jobs/erase_tasks", shard_of(ids[0]), (action, *ids), int)
+
+
+def remove_from_history(shard: int, page: str, ids: Iterable[str]) -> Call[bool]:
+    """Removes tasks from one page of the history."""
+    return Call("history/remove", shard, (page, *ids), bool)

@@ -65,4 +65,4 @@ local function read_lags(channel, groups)
   return lags
 end
 
-return { skip_message = skip_message, read_lags = read_lags }
+return { change_done = change_done, skip_message = skip_message, read_lags = read_lags }

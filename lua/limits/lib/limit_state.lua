@@ -43,6 +43,7 @@ coordq/work/limits/model.py builds and parses limit definitions by position, and
 --- @import now, now_us from lib/clock
 --- @import as_past_ms from lib/clock_gap
 --- @import add_event from lib/event
+--- @import is_claimed_by_id from lib/features
 --- @import spend_work, work_left from lib/work
 --- @import budget_field, raise_total, set_budget_field from limits/lib/budget
 --- @import comparable_rank from limits/lib/comparable_rank
@@ -75,6 +76,10 @@ limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 function limits.limiters_of(task)
   local names = { 'queue:' .. task.queue, 'task:' .. task.name }
   local tenant = option(task, OPTION.TENANT)
+  -- A claim by the ID cannot fetch a permit from another shard.
+  if tenant and is_claimed_by_id(task) and (limits.get('tenant:' .. tenant) or {}).is_shared then
+    tenant = nil
+  end
   if tenant then names[3] = 'tenant:' .. tenant end
   for name in string.gmatch(option(task, OPTION.LIMITS) or '', '[^,]+') do
     names[#names + 1] = name

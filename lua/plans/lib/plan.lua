@@ -10,6 +10,7 @@ HASH plan:<name> has these fields:
 
   id                    a unique ID, which tells the plan from a deleted one of the same name
   created, updated      times in milliseconds
+  tenant, job           those of the handler that created the plan, which is erased with them
   generation            how many times the plan was trimmed
   snapshot              the snapshot's ID; missing before the first trim
   size                  the snapshot's size in bytes

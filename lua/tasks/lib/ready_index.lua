@@ -4,6 +4,7 @@ tasks/lib/ready_index: updates a queue's index of ready lists after a list has c
 Claims update the index themselves. See tasks/lib/ready_lists for the keys.
 ]]
 --- @import rank_list from tasks/lib/ready_lists
+--- @import load_record from tasks/lib/record
 --- @import tasks/lib/tenant_fairness as fairness
 
 -- Updates a ready list's score in the queue's index, based on its first entry. Returns a true value
@@ -28,7 +29,24 @@ local function remove_from_ready_index(queue, list)
   return fairness.update_index(queue, fair_list)
 end
 
+-- Removes the outdated entries at the head of a ready list, which may have no worker to do that.
+-- Returns how many it has removed.
+local function trim_ready_list(queue, list, most)
+  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
+  local outdated = 0
+  while outdated < most do
+    local entry = redis.call('LINDEX', key, 0)
+    local task = entry and load_record(string.sub(entry, 1, LENGTH.ID))
+    if not entry or task and task.state == STATE.READY and task.queue == queue then break end
+    redis.call('LPOP', key)
+    outdated = outdated + 1
+  end
+  if outdated > 0 and redis.call('EXISTS', key) == 0 then remove_from_ready_index(queue, list) end
+  return outdated
+end
+
 return {
   update_ready_index = update_ready_index,
   remove_from_ready_index = remove_from_ready_index,
+  trim_ready_list = trim_ready_list,
 }

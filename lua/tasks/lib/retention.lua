@@ -107,6 +107,26 @@ function retention.review(id)
   retention.pending = true
 end
 
+-- Deletes the keys beside a task's record that hold the user's data.
+function retention.delete_data(id)
+  redis.call(
+    'UNLINK',
+    key('p:', id),
+    key('o:', id),
+    key('log:', id),
+    key('log-nonce:', id),
+    key('progress:', id),
+    key('checkpoint:', id),
+    key('output:', id),
+    key('output-steps:', id),
+    key('unread-signals:', id),
+    key('put-backs:', id),
+    key('earlier-runs:', id),
+    key('spawned:', id),
+    key('journal:', id)
+  )
+end
+
 -- Deletes all keys of a task. `task` is nil if its record cannot be read. A task can be in the
 -- state WAITING here only if its flow never started.
 local function delete_record(id, task)
@@ -117,26 +137,14 @@ local function delete_record(id, task)
   end
   dead_letters.unlist(id)
   redis.call('ZREM', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. id, DUE.RETENTION .. id)
+  retention.delete_data(id)
   redis.call(
     'UNLINK',
     key('t:', id),
-    key('p:', id),
-    key('log:', id),
-    key('log-nonce:', id),
-    key('progress:', id),
-    key('checkpoint:', id),
     key('budget:', id),
-    key('output:', id),
-    key('output-steps:', id),
-    key('unread-signals:', id),
-    key('o:', id),
-    key('put-backs:', id),
-    key('earlier-runs:', id),
     key('children:', id),
     key('pending-parents:', id),
-    key('spawned:', id),
-    key('needed-by:', id),
-    key('journal:', id)
+    key('needed-by:', id)
   )
   if not task then return end
   remember_id(task, 0)

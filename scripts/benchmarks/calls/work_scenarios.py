@@ -28,8 +28,7 @@ from coordq.errors import FlowFailed, QueueFull
 from coordq.interfaces.checks.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
-from coordq.work.jobs.bills import delete_bills_of_tenant
-from coordq.work.jobs.calls import BILLS_PAGE, expire_logs, get_activity
+from coordq.work.jobs.calls import BILLS_PAGE, delete_bill, expire_logs, get_activity
 from coordq.work.jobs.spending import MODELS_MAX, Amount, RunSpending
 from coordq.work.journal import run_cache_calls as run_cache
 from coordq.work.limits import step_calls
@@ -221,6 +220,35 @@ async def large_job(run: ScenarioRun) -> None:
     await job.approvals()
     await run.call(get_activity(0, job.id))
     await job.cancel()
+    await job.erase(timeout=0)
+
+
+@durable.task
+async def leave_traces(ctx: coordq.Context, name: str, value: str) -> None:
+    """Stores a value in a session and in a plan that it has not created."""
+    session = await ctx.client.sessions.open(participants=[name], agent=name)
+    await session.say(value[:100_000])
+    async with await ctx.client.plans.open(name, me=name) as plan:
+        plan.add("item", title=value[:100])
+
+
+@with_values
+async def erased_tenant(run: ScenarioRun) -> None:
+    """A tenant with ended and ready tasks, messages, a session and a plan item."""
+    client, name = run.client, run.name
+    await (await client.plans.open(name, me=name)).close()
+    async with client.bus.subscribe(f"@{name}") as mailbox:
+        for _ in run.batch:
+            await client.bus.send(name, run.value(), tenant=name)
+        delivery = await mailbox.receive(HOUR_S)
+        assert delivery is not None
+        await delivery.reject("a reason for the delivery log")
+    args = {"name": name, "value": run.value()}
+    await client.tasks.enqueue("leave_traces", args, queue=name, tenant=name)
+    await client.tasks.enqueue_many(run.items(), queue=name, tenant=name)
+    await run.work(durable)
+    await client.tasks.enqueue_many(run.items(), queue=name, tenant=name)
+    await client.tenants.erase(name, timeout=0)
 
 
 @with_values
@@ -523,8 +551,7 @@ async def job_costs(run: ScenarioRun) -> None:
             spending = RunSpending(job, f"{run.name}-{tenant}", run.name, f"task-{task}")
             await run.call(add_to_bills(0, spending.report(totals)))
     await run.client.jobs.cost(by=["model"])
-    for tenant in range(BILLS_PAGE):
-        await delete_bills_of_tenant(run.client.engine, f"{run.name}-{tenant}")
+    await run.call(delete_bill(0, job))
 
 
 @scenario

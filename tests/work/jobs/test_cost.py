@@ -16,7 +16,6 @@ from coordq.engine import keys
 from coordq.engine.codes import JOBS
 from coordq.errors import InvalidInput, InvalidOption, NotFound
 from coordq.testing import FakeContext, InProcessWorker
-from coordq.work.jobs._sync import bills
 from coordq.work.jobs.spending import Amount, RunSpending
 from coordq.work.tasks.calls.budgets import add_to_bills
 from tests.proxy import LossyProxy
@@ -235,11 +234,10 @@ def test_old_bills_give_way_and_the_sums_say_so(client: Client) -> None:
 def test_deleting_bills_leaves_other_tenants_alone(client: Client) -> None:
     first, second, other = (record(client, "m", tenant=one) for one in ("acme", "acme", "globex"))
 
-    bills.delete_bill_of_job(client.engine, first)
-    with pytest.raises(NotFound):
-        client.jobs.get(first)
+    client.jobs.get(first).erase()
+    assert client.jobs.get(first).cost().cost == 0
     assert client.jobs.get(second).cost().cost == 1
-    bills.delete_bills_of_tenant(client.engine, "acme")
+    client.tenants.erase("acme")
 
     with pytest.raises(NotFound):
         client.jobs.get(second)

@@ -37,7 +37,6 @@ from coordq.coordination.plans.tasks.claim_tasks import claim_args, claim_option
 from coordq.coordination.plans.tasks.forecast import forecast_item
 from coordq.coordination.plans.tasks.item_updates import next_start
 from coordq.coordination.plans.tasks.model import (
-    CLAIM_TASK,
     ENDED_STATUSES,
     FREE_STATUSES,
     RESTRICTED_EDITOR,
@@ -394,7 +393,7 @@ class Plan(PlanView, APIBase):
                 options = claim_options(fields, self._shards)
                 start = replace(start, has_own_ttl="result_ttl" in fields["options"])
                 args = claim_args(fields, self.name)
-                request = self._tasks.task_request(CLAIM_TASK, args, options)
+                request = self._tasks.claim_request(args, options)
                 with suppress(PlanReorderedError):
                     result = self._start_task(start, request)
                     task = self._started_task(name, result)

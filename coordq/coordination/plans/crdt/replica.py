@@ -52,6 +52,7 @@ from coordq.errors import (
     Refused,
     UnrecognizedData,
 )
+from coordq.work.tasks.origin import NO_ORIGIN, Origin
 
 BATCH_BYTES: Final = 128 * 1024
 """The maximum JSON size of the edits in one delta. A larger edit is sent on its own."""
@@ -117,6 +118,10 @@ class Replica:
         """The claimed task under which the edits are made. Without it, `me` identifies claims."""
         self._now_ms = now_ms
         self._window_ms = window_ms
+        self.unsent_origins: dict[str, str] = {}
+        """The tenant and job that added each new item; see lua/plans/note_origins.lua."""
+        self.erased_items: set[str] = set()
+        """The removed items whose conflicts the next snapshot must leave out."""
         self.last_number = 0
         """The number of the last local edit. An edit keeps its number when it is reapplied."""
         self._serials = count(1)
@@ -265,10 +270,17 @@ class Replica:
             edit = read_edit(text)  # Use a parsed copy, exactly as other replicas will.
             self.last_number = number
             self._commit(edit, text)
+            self._note_origins(edit)
             self._changes.extend(self.generation.log[-len(writes) :])
             if self.on_edit is not None:
                 self.on_edit()
             return not_repeated
+
+    def _note_origins(self, edit: PlanEdit) -> None:
+        added = [write.item for write in edit.writes if write.adds_item]
+        origin = Origin.of_caller() if added else NO_ORIGIN
+        if origin.tenant or origin.job:
+            self.unsent_origins |= dict.fromkeys(added, f"{edit.id} {origin.tenant} {origin.job}")
 
     def items_reopened_by(self, writes: Sequence[FieldWrite]) -> set[str]:
         """Returns the items that an edit would reopen although it does not name them."""
@@ -395,7 +407,8 @@ class Replica:
         """
         with self.lock:
             self._mark_sent(self._unsent)
-            return self.generation.snapshot(self._lost.latest(), self._now_ms()).pack()
+            conflicts = [one for one in self._lost.latest() if one.item not in self.erased_items]
+            return self.generation.snapshot(conflicts, self._now_ms()).pack()
 
     def rebase(self, snapshot: bytes | None, deltas: Iterable[bytes] = ()) -> int:
         """Reloads the plan from the stored snapshot and deltas, after compaction or a failover.

@@ -20,6 +20,7 @@ from coordq.base import clock, metrics
 from coordq.base.ids import new_id
 from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import DeltaPage, PlanOptions
+from coordq.coordination.plans.keys import plan_origins
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import (
@@ -27,8 +28,11 @@ from coordq.coordination.plans.replication.stored_plan import (
     new_replica,
     write_conflict,
 )
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.engine.codes import PLANS
+from coordq.engine.scan import scan_pairs
 from coordq.errors import NotFound
 
 REPORT_PAGE: Final = 100
@@ -78,6 +82,7 @@ class ReplicaSync:
         if self.cursor.is_sealed:
             page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
+            await self._send_origins()
             call = calls.exchange(
                 self.cursor,
                 batch.data,
@@ -88,7 +93,10 @@ class ReplicaSync:
             )
             page = await self._engine.run(call)
             if page.status == "stored":
-                self.replica.acknowledge(batch.upto)
+                with self.replica.lock:
+                    self.replica.acknowledge(batch.upto)
+                    if not self.has_unsent:
+                        self.replica.unsent_origins = {}
                 self._stream_bytes += len(batch.data)
                 metrics.PLAN_DELTA_BYTES.add(len(batch.data))
                 metrics.PLAN_STATE_BYTES.add(self.cursor.snapshot_bytes + self._stream_bytes)
@@ -108,11 +116,29 @@ class ReplicaSync:
         if self.cursor.snapshot_id == base:
             await self.report_all()
             snapshot = self.replica.snapshot()
+            await self._send_origins()  # The snapshot includes the unsent edits.
+            await self._drop_old_origins()
             if not await storage.store_snapshot(
                 self._engine, self.cursor, snapshot_id, snapshot, len(self._reported)
             ):
                 self._reported = set()  # Resend all conflicts, in case Redis has lost some.
             await self.receive()
+
+    async def _send_origins(self) -> None:
+        """Records who has added the new items, before Redis gets the items themselves."""
+        with self.replica.lock:
+            origins = list(self.replica.unsent_origins.items())
+        for page in chunks(origins):
+            await self._engine.run(calls.note_origins(self.cursor, page))
+
+    async def _drop_old_origins(self) -> None:
+        """Forgets who added the items that are gone. The stream is sealed, so none is added now."""
+        shard = self.cursor.shard
+        key = plan_origins(keys.root(self._engine.namespace, shard), self.cursor.name)
+        items = (await scan_pairs(self._engine, shard, "HSCAN", key)).keys()
+        gone = [item for item in items - self.replica.erased_items if item not in self.replica.plan]
+        for page in chunks(gone):
+            await self._engine.execute(shard, "HDEL", key, *page)
 
     async def report(self, *, of_others: bool = False) -> None:
         """Stores the conflicts in which this replica took part.

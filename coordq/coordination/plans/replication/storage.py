@@ -52,8 +52,10 @@ async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
 async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
     """Reads a plan's options. It uses no script, so it also works for a read-only Redis user."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
-    stored = await engine.execute(cursor.shard, "HMGET", key, "trim_after", "window", "retention")
-    return PlanOptions(*map(count_or_zero, stored))
+    fields = ("trim_after", "window", "retention", "tenant", "job")
+    *numbers, tenant, job = await engine.execute_text(cursor.shard, "HMGET", key, *fields)
+    trim_after, window_ms, retention_ms = map(count_or_zero, numbers)
+    return PlanOptions(trim_after, window_ms, retention_ms, tenant or "", job or "")
 
 
 async def read_conflicts(engine: AsyncEngine, cursor: PlanCursor) -> list[PlanConflict]:

@@ -15,6 +15,7 @@ from coordq.base import clock, tracing
 from coordq.base.ids import new_id
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.tasks import calls
+from coordq.coordination.plans.tasks.claim_origin import claim_origin
 from coordq.coordination.plans.tasks.model import CLAIM_TASK, ENDED_STATUSES, ItemStart, ItemTask
 from coordq.coordination.plans.tasks.parent import ItemParent
 from coordq.engine import keys
@@ -36,7 +37,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import template_of_call
-from coordq.work.tasks.origin import with_current_tenant
+from coordq.work.tasks.origin import Origin, with_current_tenant, with_tenant
 from coordq.work.values.payload import dump_args
 
 READ_MAX: Final = 100
@@ -77,6 +78,14 @@ class ItemTasks:
         template = replace(template, spec_line=spec_line)
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
+    async def claim_request(
+        self, args: Mapping[str, Any], options: Mapping[str, Any]
+    ) -> TaskRequest:
+        """Builds the request for the placeholder task of `plan.claim`, in the plan's job."""
+        origin = await claim_origin(self._engine, self.plan, self.shard)
+        request = self.task_request(CLAIM_TASK, args, with_tenant(options, origin.tenant))
+        return request._replace(template=request.template.caused_by(origin))
+
     async def order_version(self) -> bytes:
         """Returns a value that changes when an item is reopened or its `after` changes."""
         key = plan_keys.plan(self._root, self.plan)
@@ -90,6 +99,9 @@ class ItemTasks:
         parent = None if is_claim else ItemParent.find(self._engine, self.shard)
         if parent is not None:
             request = await self._as_child(parent, start, request)
+        elif not is_claim:  # A listener has no children, but passes on its job.
+            origin = Origin.of_caller(self._engine.namespace)
+            request = request._replace(template=request.template.caused_by(origin))
         request = request._replace(template=request.template.for_plan_task(self.plan, request.id))
         make_call = partial(self.start_task_call, start, parent=parent)
         result = await operations.enqueue(self._engine, request, make_call)

@@ -14,6 +14,7 @@ from coordq.interfaces.cli.param_types import DURATION, SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.views.table import Column, Columns, print_json, print_table, print_text
 from coordq.interfaces.cli.views.tasks import AUDIT_COLUMNS, QUEUE_COLUMNS, queue_fields
+from coordq.interfaces.cli.work.erase import erase_tenant_command
 from coordq.interfaces.cli.work.limits import limit_command
 from coordq.interfaces.text_format import format_number
 
@@ -22,7 +23,11 @@ if TYPE_CHECKING:
 
 AMOUNT: Final = click.IntRange(min=0)
 
-tenant_command = CLIGroup("tenant", help="Show tenants, and set their shares of the queues.")
+tenant_command = CLIGroup(
+    "tenant",
+    help="Show tenants, set their shares of the queues, and erase them.",
+    commands=[erase_tenant_command],
+)
 queue_command = CLIGroup(
     "queue",
     help="Manage queues, with their limits and tenants.",

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Self
 
+from coordq.base import features
+from coordq.base.durations import Duration
 from coordq.base.ids import Id, shard_of
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import whole
@@ -19,6 +21,7 @@ from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs._sync import bills
 from coordq.work.jobs._sync.members import read_status
 from coordq.work.jobs.cost import Bill, CostField, check_fields
+from coordq.work.jobs.erase.model import EraseReport, Owner
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
@@ -107,6 +110,24 @@ class Job:
         reader = JobReader(streams.watchers, self.id, after or "")
         return streams.read(reader, arguments.timeout("timeout", timeout))
 
+    def erase(self, *, timeout: Duration = 30, dry_run: bool = False) -> EraseReport:
+        """Cancels the job, and deletes its tasks, messages, sessions and plans with all their data.
+
+        This scans the whole namespace. If it is interrupted, get the job by `job.id` and repeat it.
+        Memories that the job has added stay, since they belong to its tenant.
+
+        Args:
+            timeout: How long to wait for clean-up steps and running handlers, in seconds. After
+                that, they lose their tasks and messages. The default is 30.
+            dry_run: Whether to only count what would be deleted.
+
+        Raises:
+            InvalidInput: A handler has called this for its own job.
+        """
+        with features.loading:
+            from coordq.work.jobs.erase._sync.erasure import Erasure
+        return Erasure(self._client, Owner(job=self.id)).run(timeout, dry_run=dry_run)
+
     def __repr__(self) -> str:
         return f"Job({self.id!r})"
 
@@ -138,7 +159,7 @@ class JobsAPI(APIBase):
             if self._has_data(task_id):
                 return self._handle(task_id)
         raise NotFound(
-            f"There is no job {task_id}: it never existed, was erased, or ended too long ago. "
+            f"There is no job {task_id}: it never existed, or ended too long ago. "
             "`coordq history info` shows how far back the history reaches.",
             code="job-not-found",
             id=task_id,
@@ -176,7 +197,12 @@ class JobsAPI(APIBase):
         """Returns whether a job exists that is a flow, or has outlived its first task."""
         for shard in range(self._shards):
             root = keys.root(self._namespace, shard)
-            known_by = keys.flow(root, job_id), job_keys.job_members(root, job_id)
-            if self._engine.execute(shard, "EXISTS", *known_by, job_keys.bill(root, job_id)):
+            known_by = (
+                keys.flow(root, job_id),
+                job_keys.job_members(root, job_id),
+                job_keys.job_cancelled(root, job_id),
+                job_keys.bill(root, job_id),
+            )
+            if self._engine.execute(shard, "EXISTS", *known_by):
                 return True
         return False

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs
-from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
 from coordq.work.jobs import calls
 from coordq.work.jobs import keys as job_keys
@@ -38,19 +38,6 @@ def cost_of_period(
             parts += page.parts
             counted_since_ms = max(counted_since_ms, page.complete_since_ms)
     return add_up(parts, by, math.ceil(counted_since_ms / HOUR_MS) * HOUR_MS)
-
-
-def delete_bill_of_job(engine: Engine, job_id: str) -> None:
-    """Deletes a job's bill. Its cost stays in the sums of its tenant, which do not name it."""
-    engine.run_many(calls.delete_bills(shard, "", [job_id]) for shard in range(engine.shards))
-
-
-def delete_bills_of_tenant(engine: Engine, tenant: str) -> None:
-    """Deletes a tenant's sums and the bills of all its jobs."""
-    for shard in range(engine.shards):
-        for kind in ("jobs", "tenants"):
-            for page in chunks(_list_bills(engine, shard, kind), SMALL_PAGE):
-                engine.run(calls.delete_bills(shard, tenant, page))
 
 
 def _list_bills(engine: Engine, shard: int, kind: str) -> list[str]:

@@ -232,15 +232,17 @@ async def sweep(engine: AsyncEngine, shard: int, *, limit: int = SWEEP_PAGE) -> 
     """
     checked, names = await engine.run(Call("blobs/sweep", shard, (limit,), tuple, raw=True))
     for name in names:
-        if NAME.fullmatch(text := as_text(name)):
-            await _delete(engine, f"{engine.namespace}/{text}")
-        await engine.run(Call("blobs/forget", shard, (name,), bool))
+        await delete(engine, shard, name)
     return bool(checked == limit)
 
 
-async def _delete(engine: AsyncEngine, path: str) -> None:
-    dry_run.refuse("A write to the blob store")
-    await _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
+async def delete(engine: AsyncEngine, shard: int, name: bytes) -> None:
+    """Deletes a blob, and stops tracking it. Raises BlobStoreUnavailable, InvalidSetting."""
+    if NAME.fullmatch(text := as_text(name)):
+        dry_run.refuse("A write to the blob store")
+        path = f"{engine.namespace}/{text}"
+        await _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
+    await engine.run(Call("blobs/forget", shard, (name,), bool))
 
 
 async def _get(engine: AsyncEngine, reference: dict[str, Any], *, patient: bool) -> bytes:

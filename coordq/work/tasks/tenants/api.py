@@ -6,12 +6,18 @@ from __future__ import annotations
 
 import builtins
 from itertools import chain
+from typing import TYPE_CHECKING, Any, Self
 
+from coordq.base import features
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
+
+if TYPE_CHECKING:
+    from coordq.work.jobs.erase.model import EraseReport
 
 
 class AsyncTenantsAPI(AsyncAPIBase):
@@ -20,6 +26,15 @@ class AsyncTenantsAPI(AsyncAPIBase):
     The supervisor removes any tenant that has no weight or backlog, and has started no task for 30
     days.
     """
+
+    def __init__(self, client: Any) -> None:
+        super().__init__(client.engine)
+        self._client = client
+
+    @classmethod
+    def _for_client(cls, client: Any) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
 
     async def list(self) -> builtins.list[TenantView]:
         """Returns the tenants with a weight or with recent or scheduled tasks, sorted by name."""
@@ -49,7 +64,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         return await self.get(name)
 
     async def delete(self, name: str, *, queue: str = "") -> None:
-        """Deletes the weights and counters of a tenant. Its tasks stay.
+        """Deletes the weights and counters of a tenant. Its tasks stay, unlike with `erase`.
 
         Args:
             queue: Deletes only the weight for this queue, so that the general weight applies again.
@@ -63,6 +78,28 @@ class AsyncTenantsAPI(AsyncAPIBase):
             raise _not_found(problem, tenant=name, queue=queue)
         if not any(deleted):
             raise _unknown(name)
+
+    async def erase(
+        self, name: str, *, timeout: Duration = 30, dry_run: bool = False
+    ) -> EraseReport:
+        """Cancels a tenant's work, and deletes all its data, including schedules and memories.
+
+        This scans the whole namespace, and can be repeated if it is interrupted. It does not keep
+        the tenant from coming back, so stop enqueueing for the tenant first.
+
+        Args:
+            timeout: How long to wait for clean-up steps and running handlers, in seconds. After
+                that, they lose their tasks and messages. The default is 30.
+            dry_run: Whether to only count what would be deleted.
+
+        Raises:
+            InvalidInput: A handler has called this for its own tenant.
+        """
+        with features.loading:
+            from coordq.work.jobs.erase.erasure import AsyncErasure
+            from coordq.work.jobs.erase.model import Owner
+        owner = Owner(tenant=check_name("tenant", name))
+        return await AsyncErasure(self._client, owner).run(timeout, dry_run=dry_run)
 
 
 def _unknown(name: str) -> NotFound:

@@ -51,8 +51,10 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
 def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
     """Reads a plan's options. It uses no script, so it also works for a read-only Redis user."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
-    stored = engine.execute(cursor.shard, "HMGET", key, "trim_after", "window", "retention")
-    return PlanOptions(*map(count_or_zero, stored))
+    fields = ("trim_after", "window", "retention", "tenant", "job")
+    *numbers, tenant, job = engine.execute_text(cursor.shard, "HMGET", key, *fields)
+    trim_after, window_ms, retention_ms = map(count_or_zero, numbers)
+    return PlanOptions(trim_after, window_ms, retention_ms, tenant or "", job or "")
 
 
 def read_conflicts(engine: Engine, cursor: PlanCursor) -> list[PlanConflict]:

@@ -13,6 +13,7 @@ from coordq.interfaces.cli.param_types import DURATION, ID
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.work.check_replay import journal_command
 from coordq.interfaces.cli.work.claims import beat_command, claim_command, finish_command
+from coordq.interfaces.cli.work.erase import erase_job_command
 from coordq.interfaces.cli.work.tasks.approvals_and_signals import approvals_command
 from coordq.interfaces.cli.work.tasks.events import events_command
 from coordq.interfaces.cli.work.tasks.list_show import logs_command, read_filters
@@ -32,6 +33,7 @@ task_command = CLIGroup(
         claim_command,
         beat_command,
         finish_command,
+        erase_job_command,
     ],
 )
 

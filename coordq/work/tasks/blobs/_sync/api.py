@@ -225,15 +225,17 @@ def sweep(engine: Engine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:
     """
     checked, names = engine.run(Call("blobs/sweep", shard, (limit,), tuple, raw=True))
     for name in names:
-        if NAME.fullmatch(text := as_text(name)):
-            _delete(engine, f"{engine.namespace}/{text}")
-        engine.run(Call("blobs/forget", shard, (name,), bool))
+        delete(engine, shard, name)
     return bool(checked == limit)
 
 
-def _delete(engine: Engine, path: str) -> None:
-    dry_run.refuse("A write to the blob store")
-    _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
+def delete(engine: Engine, shard: int, name: bytes) -> None:
+    """Deletes a blob, and stops tracking it. Raises BlobStoreUnavailable, InvalidSetting."""
+    if NAME.fullmatch(text := as_text(name)):
+        dry_run.refuse("A write to the blob store")
+        path = f"{engine.namespace}/{text}"
+        _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
+    engine.run(Call("blobs/forget", shard, (name,), bool))
 
 
 def _get(engine: Engine, reference: dict[str, Any], *, patient: bool) -> bytes:

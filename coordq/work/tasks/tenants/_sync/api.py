@@ -5,12 +5,18 @@ from __future__ import annotations
 
 import builtins
 from itertools import chain
+from typing import TYPE_CHECKING, Any, Self
 
+from coordq.base import features
+from coordq.base.durations import Duration
 from coordq.base.names import check_name
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
+
+if TYPE_CHECKING:
+    from coordq.work.jobs.erase.model import EraseReport
 
 
 class TenantsAPI(APIBase):
@@ -19,6 +25,15 @@ class TenantsAPI(APIBase):
     The supervisor removes any tenant that has no weight or backlog, and has started no task for 30
     days.
     """
+
+    def __init__(self, client: Any) -> None:
+        super().__init__(client.engine)
+        self._client = client
+
+    @classmethod
+    def _for_client(cls, client: Any) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
 
     def list(self) -> builtins.list[TenantView]:
         """Returns the tenants with a weight or with recent or scheduled tasks, sorted by name."""
@@ -48,7 +63,7 @@ class TenantsAPI(APIBase):
         return self.get(name)
 
     def delete(self, name: str, *, queue: str = "") -> None:
-        """Deletes the weights and counters of a tenant. Its tasks stay.
+        """Deletes the weights and counters of a tenant. Its tasks stay, unlike with `erase`.
 
         Args:
             queue: Deletes only the weight for this queue, so that the general weight applies again.
@@ -62,6 +77,26 @@ class TenantsAPI(APIBase):
             raise _not_found(problem, tenant=name, queue=queue)
         if not any(deleted):
             raise _unknown(name)
+
+    def erase(self, name: str, *, timeout: Duration = 30, dry_run: bool = False) -> EraseReport:
+        """Cancels a tenant's work, and deletes all its data, including schedules and memories.
+
+        This scans the whole namespace, and can be repeated if it is interrupted. It does not keep
+        the tenant from coming back, so stop enqueueing for the tenant first.
+
+        Args:
+            timeout: How long to wait for clean-up steps and running handlers, in seconds. After
+                that, they lose their tasks and messages. The default is 30.
+            dry_run: Whether to only count what would be deleted.
+
+        Raises:
+            InvalidInput: A handler has called this for its own tenant.
+        """
+        with features.loading:
+            from coordq.work.jobs.erase._sync.erasure import Erasure
+            from coordq.work.jobs.erase.model import Owner
+        owner = Owner(tenant=check_name("tenant", name))
+        return Erasure(self._client, owner).run(timeout, dry_run=dry_run)
 
 
 def _unknown(name: str) -> NotFound:

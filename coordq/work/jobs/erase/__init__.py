@@ -1,0 +1,1 @@
+"""Erases a job or a tenant. Start with `erasure.py`."""

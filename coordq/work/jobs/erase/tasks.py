@@ -1,0 +1,133 @@
+"""Erases tasks and flows, and their lines in the history. These tell whose an ID is."""
+
+# This module has a sync twin: run scripts/generate after a change.
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, groupby
+from typing import Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.engine.call import SMALL_PAGE, as_text, chunks
+from coordq.engine.codes import END_NOTICE, STATE, STATES
+from coordq.errors import Conflict, FlowNotFound, Refused, UnrecognizedData
+from coordq.work.flows import calls as flow_calls
+from coordq.work.jobs import calls
+from coordq.work.jobs.calls import TaskHead
+from coordq.work.jobs.erase.erasure import AsyncEraser
+from coordq.work.jobs.erase.model import REASON
+from coordq.work.tasks.options.spec import TaskSpec, read_spec
+
+HISTORY: Final = "task-history"
+FLOW_PAGE: Final = 20
+
+
+class AsyncTaskEraser(AsyncEraser):
+    """Erases the owner's tasks, and the flows that have no other tasks."""
+
+    async def find(self) -> None:
+        """Reads the history and all records."""
+        self._tasks: list[TaskHead] = []
+        self._history: dict[tuple[int, str], set[str]] = {}
+        ended = await self._find_in_history()
+        notices = []
+        shared_flows = self.erasure.shared_flows
+        for shard in range(self.engine.shards):
+            ids = [key.removeprefix("t:") for at, key in self.erasure.keys("t:") if at == shard]
+            for page in chunks(filter(is_id, ids), calls.HEADS_MAX):
+                for task in await self.engine.run(calls.read_heads(shard, page)):
+                    if self._is_owned(task.id, task.spec):
+                        self._tasks.append(task)
+                    elif task.subject:
+                        notices.append(task)
+                    else:
+                        shared_flows.add(task.spec.flow)
+                        ended.pop(task.id, None)  # Somebody else may have reused the ID.
+        specs = ended | {task.id: task.spec for task in self._tasks}
+        for task_id, spec in specs.items():
+            self.erasure.ids.add(task_id)
+            if task_id not in self.erasure.adopted:  # An adopted task may be in another's job.
+                self.erasure.ids.add(spec.job_id(task_id))
+        self._flows = {task.spec.flow for task in self._tasks} - shared_flows - {""}
+        self.erasure.ids |= self._flows
+        self.erasure.ids -= shared_flows - {self.owner.job}
+        self._tasks += [notice for notice in notices if notice.subject in self.erasure.ids]
+        self._ids = {*ended, *(task.id for task in self._tasks)}
+        self.erasure.ids |= self._ids
+        self.erasure.note("tasks", self._ids)
+        self.erasure.note("flows", self._flows)
+        self.erasure.note("history entries", chain(*self._history.values()))
+
+    def _is_owned(self, task_id: str, spec: TaskSpec) -> bool:
+        return task_id in self.erasure.adopted or self.owner.has(spec.tenant, spec.job_id(task_id))
+
+    async def _find_in_history(self) -> dict[str, TaskSpec]:
+        """Returns the owner's ended tasks. Their logs and large values may outlive the records."""
+        ended = {}
+        for shard in range(self.engine.shards):
+            # Read the newest page first, because it may be closed at any time.
+            pages = {"": await self.erasure.command(shard, "GET", HISTORY)}
+            for member in await self.erasure.pairs(shard, "ZSCAN", f"{HISTORY}:pages"):
+                number = member.partition(" ")[0].lstrip("0")
+                pages[member] = await self.erasure.command(shard, "GET", f"{HISTORY}:{number}")
+            for member, page in pages.items():
+                for task_id, spec in _read_page(page or b""):
+                    is_notice = spec.name == END_NOTICE.NAME and task_id in self.erasure.ids
+                    if is_notice or self._is_owned(task_id, spec):
+                        ended[task_id] = spec
+                        self._history.setdefault((shard, member), set()).add(task_id)
+        return ended
+
+    async def stop(self, *, force: bool) -> bool:
+        """Cancels the flows and tasks. Without `force`, clean-up tasks and hooks may still run."""
+        unfinished = [task for task in self._tasks if task.state in STATES.UNFINISHED]
+        # A running task may cause more work at any moment, which only its job's cancel reaches.
+        running = (task for task in unfinished if task.state == STATE.RUNNING and not task.subject)
+        for job_id in {task.spec.job_id(task.id) for task in running} & self.erasure.ids:
+            await self.engine.run(calls.cancel_job(job_id, REASON))
+        for flow_id in self._flows & {task.spec.flow for task in unfinished}:
+            # Cancel the flow itself, or it would fail and run its callback.
+            with suppress(Conflict, FlowNotFound, Refused):
+                await self.engine.run(flow_calls.cancel(flow_id, reason=REASON))
+        to_cancel = (
+            task.id for task in unfinished if force or not (task.spec.is_clean_up or task.subject)
+        )
+        await self._apply("force" if force else "cancel", to_cancel)
+        return bool(unfinished)
+
+    async def delete(self) -> None:
+        """Deletes the flows, then the remaining records, and the history last."""
+        for flow_id in self._flows:
+            with suppress(Conflict):  # The flow has yet to end, so the next sweep deletes it.
+                while (await self.engine.run(flow_calls.delete(flow_id, limit=FLOW_PAGE))).more:
+                    pass
+        is_left = {flow for flow in self._flows if await self._flow_exists(flow)}
+        # The tasks of a flow that is left must stay, because they lead to it.
+        postponed = {task.id for task in self._tasks if task.spec.flow in is_left}
+        notices = {task.id for task in self._tasks if task.subject}
+        await self._apply("delete", notices)
+        await self._apply("delete", self._ids - notices - postponed)
+        for (shard, member), ids in self._history.items():
+            await self.engine.run(calls.remove_from_history(shard, member, ids))
+
+    async def _apply(self, action: str, ids: Iterable[str]) -> None:
+        """Cancels or deletes tasks; see lua/jobs/erase_tasks.lua for the actions."""
+        for _, of_shard in groupby(sorted(sorted(ids), key=shard_of), shard_of):
+            for page in chunks(of_shard, SMALL_PAGE):
+                while page:
+                    del page[: await self.engine.run(calls.erase_tasks(action, page))]
+
+    async def _flow_exists(self, flow_id: str) -> bool:
+        return bool(await self.erasure.command(shard_of(flow_id), "EXISTS", f"flow:{flow_id}"))
+
+
+def _read_page(page: bytes) -> Iterator[tuple[str, TaskSpec]]:
+    """Yields the tasks of a history page, whose lines lua/history/lib/writer.lua describes."""
+    fields_before_spec = 8
+    for line in page.splitlines():
+        with suppress(ValueError, UnrecognizedData):
+            summary, _errors, *ids = line.split(b"\t")
+            spec = read_spec(summary.split(b" ", fields_before_spec)[-1])
+            yield from ((as_text(task_id), spec) for task_id in ids)
