@@ -27,7 +27,7 @@ from coordq.work.replay.steps.steps import set_temporarily
 _log: Final = logging.getLogger("coordq.worker")
 
 
-class ListenerRun:
+class ListenerAgentRun:
     """One run of an agent, or one `durable_models` block, in a listener."""
 
     def __init__(self, ctx: Context[Any], options: ModelOptions) -> None:
@@ -39,14 +39,16 @@ class ListenerRun:
         """Whether the provider has answered the latest call with a permanent error."""
 
 
-class ListenerRuns:
+class ListenerAgentRuns:
     """Finds the run of one adapter in which a model is called."""
 
     def __init__(self, adapter: str) -> None:
-        self._current = ContextVar[ListenerRun | None](f"coordq_{adapter}_listener", default=None)
+        self._current = ContextVar[ListenerAgentRun | None](
+            f"coordq_{adapter}_listener", default=None
+        )
         handler_state.inherited_variables.append(self._current)
 
-    def current(self) -> ListenerRun | None:
+    def current(self) -> ListenerAgentRun | None:
         """Returns the caller's run, unless the caller is inside a call that is already counted."""
         handler_state.inherit_variables()
         run = self._current.get()
@@ -56,7 +58,7 @@ class ListenerRuns:
         return run if ctx is not None and ctx is find_context() else None
 
     @contextmanager
-    def start(self, agent: str, options: ModelOptions) -> Iterator[ListenerRun | None]:
+    def start(self, agent: str, options: ModelOptions) -> Iterator[ListenerAgentRun | None]:
         """Yields a new run, or None outside listeners."""
         ctx = find_context()
         if ctx is None or ctx._listener_backend is None:  # noqa: SLF001 - internal API
@@ -68,7 +70,7 @@ class ListenerRuns:
             "message pays for all its calls again. Use @agent.on(durable=True)",
         )
         outer = self.current()
-        run = ListenerRun(ctx, options.inside(outer.options) if outer else options)
+        run = ListenerAgentRun(ctx, options.inside(outer.options) if outer else options)
         try:
             with set_temporarily(self._current, run):
                 yield run
@@ -90,15 +92,15 @@ def _is_permanent(error: BaseException) -> bool:
 class ListenerCall:
     """One model call. With `is_blocking`, its methods block, as `call_blocking` requires."""
 
-    def __init__(self, run: ListenerRun, *, is_blocking: bool = False) -> None:
-        from coordq.work.worker.child.backend.listener_calls import PaidCall
+    def __init__(self, run: ListenerAgentRun, *, is_blocking: bool = False) -> None:
+        from coordq.work.worker.child.backend.listener_calls import PaidListenerCall
 
         self._run = run
         self._ctx = cast("Any", run.ctx())
         self._backend = self._ctx._listener_backend  # noqa: SLF001 - internal API
         self._is_blocking = is_blocking
         limiters = list(map(encode_limit_name, run.options.limits))
-        self._call = PaidCall(self._backend, self._ctx._claim, limiters)  # noqa: SLF001 - internal API
+        self._call = PaidListenerCall(self._backend, self._ctx._claim, limiters)  # noqa: SLF001 - internal API
         self._is_open = False
         self._tokens: float | None = None
 
@@ -156,7 +158,7 @@ class ListenerCall:
 
 @asynccontextmanager
 async def listener_call(
-    run: ListenerRun, estimate: Callable[[], int], *, is_blocking: bool = False
+    run: ListenerAgentRun, estimate: Callable[[], int], *, is_blocking: bool = False
 ) -> AsyncIterator[ListenerCall]:
     """Runs the block as one model call. It should set `in_model_call`, and call `spend`."""
     call = ListenerCall(run, is_blocking=is_blocking)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.integrations.agent_core.bridge import AsyncFunction, call_blocking
-from coordq.integrations.agent_core.listener_calls import ListenerCall, ListenerRuns
+from coordq.integrations.agent_core.listener_calls import ListenerAgentRuns, ListenerCall
 from coordq.integrations.any_agent.formats import AnswerReader, ModelRequest, ProviderError
 
-listener_runs: Final = ListenerRuns("httpx")
+listener_runs: Final = ListenerAgentRuns("httpx")
 
 
 def counted_request(

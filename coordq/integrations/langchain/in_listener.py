@@ -9,23 +9,23 @@ from typing import Any, Final
 from coordq.integrations.agent_core.agent_steps import in_model_call
 from coordq.integrations.agent_core.bridge import AsyncFunction, call_blocking
 from coordq.integrations.agent_core.listener_calls import (
-    ListenerRun,
-    ListenerRuns,
+    ListenerAgentRun,
+    ListenerAgentRuns,
     counted_stream,
     listener_call,
 )
-from coordq.integrations.langchain.models import ModelRequest
+from coordq.integrations.langchain.models import ChatRequest
 from coordq.work.replay.steps.steps import set_temporarily
 
-listener_runs: Final = ListenerRuns("langchain")
+listener_runs: Final = ListenerAgentRuns("langchain")
 
 
-def _request(model: Any, input: Any, config: Any = None, **settings: Any) -> ModelRequest:  # noqa: A002 - as in LangChain
-    return ModelRequest(model, input, config, settings)
+def _request(model: Any, input: Any, config: Any = None, **settings: Any) -> ChatRequest:  # noqa: A002 - as in LangChain
+    return ChatRequest(model, input, config, settings)
 
 
 async def invoke(
-    run: ListenerRun, original: AsyncFunction, args: Any, kwargs: Any, *, is_blocking: bool
+    run: ListenerAgentRun, original: AsyncFunction, args: Any, kwargs: Any, *, is_blocking: bool
 ) -> Any:
     """Returns the result of a model's `invoke` or `ainvoke`."""
     request = _request(*args, **kwargs)
@@ -37,7 +37,7 @@ async def invoke(
 
 
 async def astream(
-    run: ListenerRun, chunks: Any, args: Any, kwargs: Any, *, is_blocking: bool = False
+    run: ListenerAgentRun, chunks: Any, args: Any, kwargs: Any, *, is_blocking: bool = False
 ) -> AsyncIterator[Any]:
     """Yields the chunks of a model's `astream`. Those that have arrived are always charged."""
     request = _request(*args, **kwargs)
@@ -53,7 +53,7 @@ async def astream(
                 call.spend(*request.usage_of(seen[0] + seen[1:] if seen[1:] else seen[0]))
 
 
-def stream(run: ListenerRun, chunks: Any, args: Any, kwargs: Any) -> Iterator[Any]:
+def stream(run: ListenerAgentRun, chunks: Any, args: Any, kwargs: Any) -> Iterator[Any]:
     """Does the same as `astream` for a model's `stream`."""
 
     async def blocking_chunks() -> AsyncIterator[Any]:

@@ -59,7 +59,7 @@ def _new_results(run: GraphRun, messages: Any) -> dict[str, Any]:
 
 
 @dataclass(eq=False, repr=False)  # No repr, because the model may hold secrets.
-class ModelRequest:
+class ChatRequest:
     """The arguments of a chat model's call. `settings` are the keywords, such as the tools."""
 
     model: BaseChatModel
@@ -99,7 +99,7 @@ class ModelRequest:
 
 
 @dataclass(eq=False, repr=False)
-class ModelCall(ModelRequest):
+class ModelCall(ChatRequest):
     """One call of a chat model in a task."""
 
     caller: GraphCaller

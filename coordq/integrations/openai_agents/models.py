@@ -20,7 +20,11 @@ from coordq.integrations.agent_core import agent_steps, finish_reasons, provider
 from coordq.integrations.agent_core.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_core.agent_steps import unsupported
 from coordq.integrations.agent_core.bridge import LoopContext
-from coordq.integrations.agent_core.listener_calls import ListenerRun, counted_stream, listener_call
+from coordq.integrations.agent_core.listener_calls import (
+    ListenerAgentRun,
+    counted_stream,
+    listener_call,
+)
 from coordq.integrations.agent_core.step_summaries import note_answer, with_summary
 from coordq.integrations.openai_agents.chat_completions import ChatEnding
 from coordq.integrations.openai_agents.run import (
@@ -102,7 +106,7 @@ def _stream_response(model: agents.Model, *args: Any, **request: Any) -> Any:
 
 
 async def _events_in_listener(
-    run: ListenerRun, model: agents.Model, request: dict[str, Any], events: Any
+    run: ListenerAgentRun, model: agents.Model, request: dict[str, Any], events: Any
 ) -> AsyncIterator[Any]:
     async with listener_call(run, partial(_estimate, request)) as call, aclosing(events):
         async for event in counted_stream(events):
@@ -113,7 +117,7 @@ async def _events_in_listener(
 
 
 async def _response_in_listener(
-    run: ListenerRun, model: agents.Model, request: dict[str, Any]
+    run: ListenerAgentRun, model: agents.Model, request: dict[str, Any]
 ) -> agents.ModelResponse:
     async with listener_call(run, partial(_estimate, request)) as call:
         with set_temporarily(agent_steps.in_model_call, value=True):

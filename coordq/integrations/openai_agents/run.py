@@ -19,10 +19,10 @@ import agents
 from agents.tracing.scope import Scope
 
 from coordq.integrations.agent_core.agent_steps import ModelOptions, numbered_key
-from coordq.integrations.agent_core.listener_calls import ListenerRuns
+from coordq.integrations.agent_core.listener_calls import ListenerAgentRuns
 
 current_run: Final[ContextVar[SdkRun | None]] = ContextVar("coordq_agent_run", default=None)
-listener_runs: Final = ListenerRuns("openai_agents")
+listener_runs: Final = ListenerAgentRuns("openai_agents")
 in_run_sync: Final = ContextVar("coordq_in_run_sync", default=False)
 
 

@@ -38,7 +38,11 @@ from coordq.errors import InvalidInput
 from coordq.integrations.agent_core import agent_steps, finish_reasons, provider_errors
 from coordq.integrations.agent_core.agent_events import emit_text
 from coordq.integrations.agent_core.bridge import find_awaitable_context
-from coordq.integrations.agent_core.listener_calls import ListenerCall, ListenerRun, ListenerRuns
+from coordq.integrations.agent_core.listener_calls import (
+    ListenerAgentRun,
+    ListenerAgentRuns,
+    ListenerCall,
+)
 from coordq.integrations.agent_core.run_names import start_run
 from coordq.integrations.agent_core.step_summaries import note_answer, tool_summary, with_summary
 from coordq.integrations.agent_core.tool_objects import ToolState
@@ -69,7 +73,7 @@ _tool_call: Final = ContextVar("coordq_tool_call", default="")
 
 The prefix is set only while a tool with `durable=False` is running.
 """
-_listener_runs: Final = ListenerRuns("pydantic_ai")
+_listener_runs: Final = ListenerAgentRuns("pydantic_ai")
 _listener_call: Final = ContextVar[ListenerCall | None]("coordq_listener_call", default=None)
 """The model request that is running, if it belongs to a listener."""
 _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
@@ -230,7 +234,7 @@ class CoordqDurability(CapabilityBase):
                 durable.record_durable_unit(executed=has_run)
 
     async def _request_in_listener(
-        self, run: ListenerRun, ctx: ai.RunContext[Any], request: dict[str, Any]
+        self, run: ListenerAgentRun, ctx: ai.RunContext[Any], request: dict[str, Any]
     ) -> Any:
         """Runs a request. The three hooks below count each of its attempts, such as a fallback."""
         call = ListenerCall(run)

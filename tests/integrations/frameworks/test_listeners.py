@@ -54,7 +54,7 @@ async def pydantic_ai(url: str, *, streams: bool = False) -> Any:
 
     async with openai.AsyncOpenAI(base_url=url, api_key="k") as sdk:
         model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=sdk))
-        agent = Agent(model, name="clerk", capabilities=[CoordqDurability(limits=LIMITS)])
+        agent = Agent(model, name="adviser", capabilities=[CoordqDurability(limits=LIMITS)])
         if not streams:
             return (await agent.run("Hello.")).output
         async with agent.run_stream("Hello.") as result:
@@ -81,9 +81,11 @@ async def openai_agents(url: str, *, streams: bool = False) -> Any:
             tracing_disabled=True, model_provider=agents.OpenAIProvider(openai_client=sdk)
         )
         if not streams:
-            agent = DurableAgent[Any]("clerk", model=agents.OpenAIResponsesModel("m", sdk))
+            agent = DurableAgent[Any]("adviser", model=agents.OpenAIResponsesModel("m", sdk))
             return (await runner.run(agent, "Hello.", run_config=config)).final_output
-        result = runner.run_streamed(DurableAgent("clerk", model="m"), "Hello.", run_config=config)
+        result = runner.run_streamed(
+            DurableAgent("adviser", model="m"), "Hello.", run_config=config
+        )
         return [event.type async for event in result.stream_events()]
 
 

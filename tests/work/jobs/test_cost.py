@@ -6,6 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +19,23 @@ from coordq.errors import InvalidInput, InvalidOption, NotFound
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.jobs.spending import Amount, RunSpending
 from coordq.work.tasks.calls.budgets import add_to_bills
+from tests.fixtures.processes import NewWorker
 from tests.proxy import LossyProxy
 from tests.waiting import wait_until
 
+CRASHING = """
+import os, signal
+import coordq
+
+agent = coordq.Agent("crashing")
+
+@agent.task(isolation=ISOLATION, backoff=coordq.Backoff.fixed(0))
+def crash_once(ctx: coordq.SyncContext):
+    ctx.step("before", ctx.spend, 1, model="before")
+    if ctx.fence == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    ctx.step("after", ctx.spend, 2, model="after")
+"""
 NOW = Backoff.fixed(0)
 lead, bull, bear = Agent("lead"), Agent("bull"), Agent("bear")
 calls: Counter[str] = Counter()
@@ -70,6 +85,21 @@ async def object_to(ctx: Context, body: str) -> None:
     calls["bear"] += 1
     ctx.spend(100)
     await ctx.publish("to.bull", body)
+
+
+@lead.task
+async def moderate(ctx: Context) -> None:
+    session = await ctx.client.sessions.open(participants=["bull", "bear"], agent="lead")
+    await session.say("Go.", to="bull", kind="point")
+
+
+async def speak(ctx: Context) -> None:
+    ctx.spend(100)
+    await ctx.session.say("No.", kind="point")
+
+
+for speaker in (bull, bear):
+    speaker.on(kind="point")(speak)
 
 
 @bear.on("relay")
@@ -139,6 +169,32 @@ def test_lost_replies_add_nothing(proxy: LossyProxy, namespace: str, model: byte
 
         proxy.wait_dropped(3)
         check_bill_of_team(client, handle.id)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("isolation", ["none", "process"])
+def test_the_stored_steps_of_a_killed_attempt_count_once(
+    client: Client, new_worker: NewWorker, tmp_path: Path, isolation: str
+) -> None:
+    application = tmp_path / "crashing.py"
+    application.write_text(CRASHING.replace("ISOLATION", repr(isolation)))
+    new_worker(targets=(str(application),))
+    handle = client.tasks.enqueue("crash_once", budget=100)
+
+    handle.result(120)
+
+    groups = client.jobs.get(handle.id).cost(by=["model"]).groups
+    assert [(one.model, one.cost) for one in groups] == [("after", 2), ("before", 1)]
+    assert client.tasks.budgets(handle.id)[0].spent == 3
+
+
+def test_a_session_stops_at_the_budget(working: Client) -> None:
+    handle = moderate.options(budget=500).enqueue(working)
+
+    (letter,) = wait_until(working.bus.dead_letters.list)
+
+    assert letter.reason.startswith("budget-exceeded")
+    assert working.jobs.get(handle.id).cost().cost == 600
 
 
 def test_a_run_that_was_silent_for_long_adds_only_its_increase(client: Client) -> None:

@@ -255,9 +255,10 @@ def test_a_purge_deletes_a_stopped_tree_and_its_budget(client: Client) -> None:
     client.dead_letters.purge(everything=True)
 
     def left() -> list[bytes]:
-        """Children have the time of their parent in their ids. Probes and markers expire anyway."""
+        """Children have the time of their parent in their ids. Some keys expire anyway."""
         names = client.engine.execute(0, "KEYS", f"*{client.engine.namespace}*")
-        names = [name for name in names if b"probed:" not in name and b"gone:" not in name]
+        expiring = b"probed:", b"gone:", b"bill:", b"job-log:"
+        names = [name for name in names if not any(kind in name for kind in expiring)]
         return [name for name in names if handle.id[:9].encode() in name]
 
     wait_until(lambda: not left(), what="the deletion of all keys")

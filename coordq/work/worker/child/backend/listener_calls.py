@@ -30,7 +30,7 @@ RENEWAL_S: Final = 2.0
 _WHAT: Final = "A model call"
 
 
-class PaidCall:
+class PaidListenerCall:
     """One paid call of a listener. Its methods run on the worker's event loop.
 
     Args:
