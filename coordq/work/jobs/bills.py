@@ -1,4 +1,4 @@
-"""Reads and deletes the bills of jobs and tenants. See lua/jobs/lib/bills.lua."""
+"""Reads the bills of jobs and tenants. See lua/jobs/lib/bills.lua."""
 
 # This module has a sync twin: run scripts/generate after a change.
 

@@ -373,6 +373,7 @@ class AsyncSession(AsyncAPIBase):
         )
         view = await self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
+        await pass_on_budgets(self._engine)
         invitation = publishing.new_message(
             self._shards, mailbox(name), body, {"kind": "invite", "sender": self.agent}
         )
@@ -582,6 +583,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
         participants: Sequence[tuple[str, str]],
         first_turn: Any,
     ) -> None:
+        await pass_on_budgets(self._engine)
         owner_id = owners.owner_of_caller(self._namespace)
         origin = Origin.of_caller(self._namespace)._replace(tenant=current_tenant())
         turn = None

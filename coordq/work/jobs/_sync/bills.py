@@ -1,5 +1,5 @@
 # Generated from ../bills.py by scripts/generate: do not edit.
-"""Reads and deletes the bills of jobs and tenants. See lua/jobs/lib/bills.lua."""
+"""Reads the bills of jobs and tenants. See lua/jobs/lib/bills.lua."""
 
 from __future__ import annotations
 

@@ -372,6 +372,7 @@ class Session(APIBase):
         )
         view = self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
+        pass_on_budgets(self._engine)
         invitation = publishing.new_message(
             self._shards, mailbox(name), body, {"kind": "invite", "sender": self.agent}
         )
@@ -581,6 +582,7 @@ class SessionsAPI(APIBase):
         participants: Sequence[tuple[str, str]],
         first_turn: Any,
     ) -> None:
+        pass_on_budgets(self._engine)
         owner_id = owners.owner_of_caller(self._namespace)
         origin = Origin.of_caller(self._namespace)._replace(tenant=current_tenant())
         turn = None
