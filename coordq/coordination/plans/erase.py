@@ -94,6 +94,7 @@ class AsyncPlanEraser(AsyncEraser):
         for plan in self._plans:
             await self._forget_snapshots(plan)
             await self.client.plans.delete(plan.name)
+            await self._forget_snapshots(plan)  # The leader may just have taken another.
         for plan, items in self._items.items():
             with self._reporting_errors(plan):
                 await self._remove_items(plan, items)

@@ -18,6 +18,7 @@ class Hooks(coordq.Middleware):
 
 
 agent = coordq.Agent("clerk", task_defaults={"max_attempts": 1}, middleware=[Hooks()])
+editor = coordq.Agent("editor")
 
 
 @agent.task(unique="echo:{text}", unique_for="1h", limits=["user:{tenant}:{text}"])
@@ -68,6 +69,12 @@ async def answer(ctx: coordq.Context, body: Any) -> Any:
     return None if ctx.message.turn else body
 
 
+@editor.on(durable=True)
+async def edit(ctx: coordq.Context, body: str) -> str:
+    await ctx.emit(body)
+    return await ctx.step("edit", lambda: body)
+
+
 @agent.task
 async def everything(ctx: coordq.Context, text: str, name: str) -> dict[str, str]:
     """Causes all kinds of work. `name` is for the names of plans, which must not have the text."""
@@ -77,6 +84,7 @@ async def everything(ctx: coordq.Context, text: str, name: str) -> dict[str, str
     ]
     for child in children:
         await ctx.wait_for(child)
+    await ctx.ask("editor", text)
     return await ctx.step("cause", cause, ctx, text, name)
 
 
@@ -147,3 +155,10 @@ def listen_slowly(ctx: coordq.SyncContext, body: Any) -> None:
 @agent.task
 def say(ctx: coordq.SyncContext, session: str, text: str) -> None:
     ctx.client.sessions.get(session, agent="guest").say(text)
+
+
+@agent.task
+async def wait_for_other(ctx: coordq.Context, task: str) -> Any:
+    result = await ctx.wait_for(task, return_errors=True)
+    await ctx.wait_signal("continue")
+    return str(result)

@@ -14,19 +14,21 @@ from typing import Any
 import pytest
 
 import coordq
+from coordq.base.ids import shard_of
 from coordq.coordination.memory.work_history._sync.event_recorder import EventRecorder
 from coordq.engine import keys, scripts
 from coordq.errors import InvalidInput, RedisUnreachable, TaskNotFound
 from coordq.fleet.agents.directory import Directory
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.tasks.blobs._sync import api as blobs
 from tests.clusters import Cluster
 from tests.fixtures.commands import Shell
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.jobs import erase_app
-from tests.work.jobs.erase_app import agent
+from tests.work.jobs.erase_app import agent, editor
 
 pytestmark = pytest.mark.integration
 
@@ -191,7 +193,7 @@ def assert_consistent(client: coordq.Client) -> None:
 
 
 def test_a_tenant_is_erased(client: coordq.Client, tmp_path: Path) -> None:
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         fill_tenant(client, "acme", SECRET, "one")
         fill_tenant(client, "globex", OTHER, "two")
         before = places_with(client, tmp_path, SECRET)
@@ -217,7 +219,7 @@ def test_a_tenant_is_erased(client: coordq.Client, tmp_path: Path) -> None:
 
 def test_a_job_is_erased(cluster: Cluster, namespace: str, tmp_path: Path) -> None:
     """Beside another job of its tenant, and on a Cluster."""
-    with connect(cluster.url, namespace) as client, InProcessWorker(client, agent):
+    with connect(cluster.url, namespace) as client, InProcessWorker(client, agent, editor):
         job_id = fill(client, "acme", SECRET, "one")
         fill(client, "acme", OTHER, "two")
         others = lasting(places_with(client, tmp_path, OTHER))
@@ -238,7 +240,7 @@ def test_a_job_is_erased(cluster: Cluster, namespace: str, tmp_path: Path) -> No
 def test_an_interrupted_erase_is_repeated(
     client: coordq.Client, proxy: LossyProxy, tmp_path: Path, script: str
 ) -> None:
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         fill_tenant(client, "acme", SECRET, "one")
     client.engine.execute(0, "SCRIPT", "LOAD", scripts.load(script).source)
     proxy.drop_reply(scripts.load(script).sha.encode(), meanwhile=proxy.refuse)
@@ -259,7 +261,7 @@ def test_a_full_redis_is_erased(
     """Only the edit of another's plan needs memory, and a repeat makes up for it."""
     server = new_server()
     with connect(server.url, namespace) as client:
-        with InProcessWorker(client, agent):
+        with InProcessWorker(client, agent, editor):
             fill_tenant(client, "acme", SECRET, "one")
         server.config(maxmemory="1")
         report = client.tenants.erase("acme", timeout=0)
@@ -273,7 +275,7 @@ def test_a_full_redis_is_erased(
 
 
 def test_what_running_work_writes_is_erased(client: coordq.Client, tmp_path: Path) -> None:
-    with InProcessWorker(client, agent), ThreadPoolExecutor() as pool:
+    with InProcessWorker(client, agent, editor), ThreadPoolExecutor() as pool:
         writer = client.tasks.enqueue("keep_writing", {"text": SECRET}, tenant="acme")
         client.bus.publish("slow", SECRET, tenant="acme")
         client.bus.publish("slow", SECRET, tenant="acme")
@@ -291,7 +293,7 @@ def test_what_running_work_writes_is_erased(client: coordq.Client, tmp_path: Pat
 
 
 def test_a_handler_that_ignores_the_cancel_is_fenced(client: coordq.Client, tmp_path: Path) -> None:
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         handle = client.tasks.enqueue("stubborn", {"text": SECRET})
         wait_until(lambda: f"started {SECRET}" in erase_app.seen)
         client.jobs.get(handle.id).erase(timeout=0)
@@ -307,7 +309,7 @@ def test_others_go_on_without_the_erased_work(client: coordq.Client, tmp_path: P
     flow.task("work", {"text": SECRET}, key="done", tenant="acme")
     flow.task("plain", {"text": SECRET}, key="open", tenant="acme", queue="unserved")
     later = flow.task("plain", {"text": OTHER}, key="later", tenant="globex", queue="later")
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         handle = client.flows.run(flow)
         wait_until(lambda: handle.describe().succeeded)
     client.limits.set("line", concurrency=1, ordered=True)
@@ -332,6 +334,79 @@ def test_others_go_on_without_the_erased_work(client: coordq.Client, tmp_path: P
         wait_until(lambda: handle.describe().succeeded == 2)
     assert later.key in str(client.flows.graph(handle.id))
     assert_consistent(client)
+
+
+def test_tasks_of_others_that_wait_for_erased_ones_end(
+    client: coordq.Client, tmp_path: Path
+) -> None:
+    """A result that they have read stays in their journal. Otherwise they get an error."""
+    with InProcessWorker(client, agent):
+        done = client.tasks.enqueue("plain", {"text": SECRET}, tenant="acme")
+        done.result(timeout=60)
+        late = client.tasks.enqueue("plain", {"text": SECRET}, tenant="acme", delay="1h")
+        waiters = [
+            client.tasks.enqueue("wait_for_other", {"task": task.id}, tenant="globex")
+            for task in (done, late)
+        ]
+        wait_until(lambda: all(one.describe().state == "suspended" for one in waiters))
+
+        client.tenants.erase("acme")
+
+        assert SECRET not in str(client.tasks.list())
+        assert_consistent(client)
+        assert not any(done.id in key for key in places_with(client, tmp_path, SECRET))
+        with pytest.raises(TaskNotFound):
+            client.tasks.result(done.id, timeout=60)
+        client.tasks.signal("continue", ttl=60)
+        assert waiters[0].result(timeout=60) == SECRET
+        assert "was cancelled: erased" in waiters[1].result(timeout=60)
+
+
+async def test_plans_without_an_origin_go_by_their_tasks(
+    client: coordq.Client, redis_url: str, namespace: str, tmp_path: Path
+) -> None:
+    """Plans and items that no handler has made have no origin, like all those of 0.5.0."""
+    async with coordq.connect_async(redis_url, namespace=namespace) as async_client:
+        async with await async_client.plans.open("run", me="lead") as plan:
+            plan.add("only", task="plain", args={"text": SECRET})
+        await async_client.plans.run("run", tenant="acme")
+        async with await async_client.plans.open("board", me="lead") as board:
+            board.add("named", title=SECRET, options={"tenant": "acme"})
+            board.add("started", task="plain", args={"text": SECRET})
+            board.add("other", title=OTHER)
+            await board.start("started", tenant="acme")
+            # Conflicts keep the values that were lost.
+            async with await async_client.plans.open("board", me="rival") as rival:
+                await rival.go_offline()
+                for replica in (board, rival):
+                    for item, text in (("named", SECRET), ("other", OTHER)):
+                        replica[item].update(title=f"{text} of {replica.me}")
+            assert len(await board.conflicts()) == 2
+
+            await async_client.tenants.erase("acme")
+
+            assert [conflict.item for conflict in await board.conflicts()] == ["other"]
+            assert board.ids() == ["other"]
+            await board.trim()
+    assert [plan.name for plan in client.plans.list()] == ["board"]
+    assert places_with(client, tmp_path, SECRET) == {}
+
+
+def test_a_large_value_is_erased_after_its_task_is_forgotten(
+    client: coordq.Client, tmp_path: Path
+) -> None:
+    engine = client.engine
+    task = client.tasks.enqueue("plain", {"text": SECRET * erase_app.LARGE}, tenant="acme")
+    shard = shard_of(task.id)
+    root = keys.root(engine.namespace, shard)
+    (name,) = engine.execute(shard, "ZRANGE", f"{root}blobs", 0, -1)
+    engine.execute(shard, "ZADD", f"{root}blobs", 0, name)  # Its first check is due.
+    blobs.sweep(engine, shard)
+    task.cancel()
+    engine.execute(shard, "DEL", keys.task(root, task.id), f"{root}task-history")
+
+    assert client.tenants.erase("acme").deleted["large values"] == 1
+    assert places_with(client, tmp_path, SECRET) == {}
 
 
 def test_old_pages_and_expired_tasks_are_erased(client: coordq.Client, tmp_path: Path) -> None:
@@ -360,7 +435,7 @@ def test_old_pages_and_expired_tasks_are_erased(client: coordq.Client, tmp_path:
 def test_stores_that_cannot_be_reached_are_reported(
     client: coordq.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         fill_tenant(client, "acme", SECRET, "one")
     with monkeypatch.context() as elsewhere:
         elsewhere.delenv("COORDQ_BLOB_URL")
@@ -391,7 +466,7 @@ def test_a_session_without_an_owner_goes_with_its_only_tenant(client: coordq.Cli
     own, shared = (
         client.sessions.open(participants=["guest", "absent"], agent="guest") for _ in range(2)
     )
-    with InProcessWorker(client, agent):
+    with InProcessWorker(client, agent, editor):
         for session, tenant in [(own, "acme"), (shared, "acme"), (shared, "globex")]:
             args = {"session": session.id, "text": tenant}
             client.tasks.run("say", args, tenant=tenant, wait_timeout=60)

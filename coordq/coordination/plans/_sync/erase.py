@@ -91,6 +91,7 @@ class PlanEraser(Eraser):
         for plan in self._plans:
             self._forget_snapshots(plan)
             self.client.plans.delete(plan.name)
+            self._forget_snapshots(plan)  # The leader may just have taken another.
         for plan, items in self._items.items():
             with self._reporting_errors(plan):
                 self._remove_items(plan, items)

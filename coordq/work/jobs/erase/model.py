@@ -14,7 +14,7 @@ OUT_OF_REACH: Final = (
     "backups, Redis's snapshots and append-only file, and the free pages of a cold store",
     "log files, traces, exported files, and the disks of workers and judges",
     "copies in others' tasks, in shared plans and flows, in global memories or in your systems",
-    "data that names no owner and expires by itself, such as signals that were sent to all tasks",
+    "data that names no owner and expires by itself, such as signals to all tasks and votes",
 )
 """What no erase can delete."""
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, groupby
+from operator import itemgetter
 from typing import Final
 
 from coordq.base.ids import is_id, shard_of
@@ -15,7 +16,7 @@ from coordq.errors import Conflict, FlowNotFound, Refused, UnrecognizedData
 from coordq.work.flows import calls as flow_calls
 from coordq.work.jobs import calls
 from coordq.work.jobs.calls import TaskHead
-from coordq.work.jobs.erase._sync.erasure import Eraser
+from coordq.work.jobs.erase._sync.erasure import Eraser, Erasure
 from coordq.work.jobs.erase.model import REASON
 from coordq.work.tasks.options.spec import TaskSpec, read_spec
 
@@ -26,24 +27,19 @@ FLOW_PAGE: Final = 20
 class TaskEraser(Eraser):
     """Erases the owner's tasks, and the flows that have no other tasks."""
 
+    def __init__(self, erasure: Erasure) -> None:
+        super().__init__(erasure)
+        self._of_others: set[str] = set()
+        """The tasks whose records need not be read again."""
+
     def find(self) -> None:
         """Reads the history and all records."""
-        self._tasks: list[TaskHead] = []
         self._history: dict[tuple[int, str], set[str]] = {}
         ended = self._find_in_history()
-        notices = []
+        self._tasks, notices = self._find_records()
+        # Somebody else may have reused the ID of an expired task.
+        ended = {task_id: spec for task_id, spec in ended.items() if task_id not in self._of_others}
         shared_flows = self.erasure.shared_flows
-        for shard in range(self.engine.shards):
-            ids = [key.removeprefix("t:") for at, key in self.erasure.keys("t:") if at == shard]
-            for page in chunks(filter(is_id, ids), calls.HEADS_MAX):
-                for task in self.engine.run(calls.read_heads(shard, page)):
-                    if self._is_owned(task.id, task.spec):
-                        self._tasks.append(task)
-                    elif task.subject:
-                        notices.append(task)
-                    else:
-                        shared_flows.add(task.spec.flow)
-                        ended.pop(task.id, None)  # Somebody else may have reused the ID.
         specs = ended | {task.id: task.spec for task in self._tasks}
         for task_id, spec in specs.items():
             self.erasure.ids.add(task_id)
@@ -61,6 +57,23 @@ class TaskEraser(Eraser):
 
     def _is_owned(self, task_id: str, spec: TaskSpec) -> bool:
         return task_id in self.erasure.adopted or self.owner.has(spec.tenant, spec.job_id(task_id))
+
+    def _find_records(self) -> tuple[list[TaskHead], list[TaskHead]]:
+        """Returns the owner's tasks, and all end notices, which name no tenant or job."""
+        own, notices = [], []
+        self._of_others -= self.erasure.adopted
+        for shard, keys in groupby(self.erasure.keys("t:"), itemgetter(0)):
+            ids = {key.removeprefix("t:") for _, key in keys} - self._of_others
+            for page in chunks(filter(is_id, ids), calls.HEADS_MAX):
+                for task in self.engine.run(calls.read_heads(shard, page)):
+                    if self._is_owned(task.id, task.spec):
+                        own.append(task)
+                    elif task.subject:
+                        notices.append(task)
+                    else:
+                        self._of_others.add(task.id)
+                        self.erasure.shared_flows.add(task.spec.flow)
+        return own, notices
 
     def _find_in_history(self) -> dict[str, TaskSpec]:
         """Returns the owner's ended tasks. Their logs and large values may outlive the records."""
