@@ -36,6 +36,24 @@ async def write(ctx: coordq.Context, *, fails: bool = False) -> str:
     return "done"
 
 
+@agent.task
+async def lead(ctx: coordq.Context) -> str:
+    await ctx.emit("Go")
+    await ctx.emit(" on")
+    await ctx.wait_for(await ctx.spawn("add_line"))
+    return str(await ctx.ask("writer", "all\x1b?"))
+
+
+@agent.task
+async def add_line(ctx: coordq.Context) -> None:
+    await ctx.emit("A line")
+
+
+@agent.on()
+async def confirm() -> str:
+    return "yes"
+
+
 @pytest.fixture
 def worker(client: Client) -> Iterator[None]:
     with InProcessWorker(client, agent):
@@ -50,6 +68,20 @@ def test_text_is_joined_and_other_chunks_get_their_own_lines(shell: Shell, clien
     assert followed.stdout == 'Wrong\nOne\\x1b[2J two\nthree\n{"n":4}\nfive\ndone\n'
     assert "discard the output of the handler from chunk 0 on" in followed.stderr
     assert followed.exit_code == 0
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_job_is_followed_with_the_names_of_its_agents(shell: Shell, client: Client) -> None:
+    handle = client.tasks.enqueue("lead")
+
+    lines = shell("result", handle.id, "--job").stdout.splitlines()
+
+    (child_id,) = client.tasks.children(handle.id).values()
+    assert lines == [
+        *("[writer]", "Go on", f"[writer] starts add_line as task {child_id}"),
+        *("[writer]", "A line", '[writer] ask to @writer: "all\\u001b?"'),
+        *('[writer] reply on @writer: "yes"', "yes"),
+    ]
 
 
 @pytest.mark.usefixtures("worker")

@@ -460,6 +460,7 @@ class AsyncBusAPI(AsyncAPIBase):
         request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = await self._topology() if request.sender else None
         await pass_on_budgets(self._engine)
+        await flush_earlier_output()
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:
             decision = await self._routing.route(text, among=send.among)

@@ -15,6 +15,7 @@ from coordq.interfaces.http.model import APIRequest, CallerDisconnected
 from coordq.interfaces.http.openapi import make_document
 from coordq.interfaces.http.problems import problem_response, response_for
 from coordq.interfaces.http_server import HTTPResponse, run_until_disconnect, to_json
+from coordq.interfaces.policy import job_stream
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import code_of, log_call, public_task_error
 from coordq.interfaces.policy.tokens import Caller, permission_denied
@@ -100,19 +101,22 @@ async def get(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
 
 
 async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
-    """`GET /tasks/ID/stream`: sends a task's output as server-sent events.
+    """`GET /tasks/ID/stream`: sends a task's output, or its job's stream, as server-sent events.
 
     Each event's ID is a cursor, which a client can send as `Last-Event-ID` to resume the stream.
     """
+    subject_id, after = request.path_params["id"], request.headers.get("last-event-id")
     try:
-        task = await policy.get_task(request.path_params["id"])
+        if request.read_job_flag():
+            return _stream_job(policy, await job_stream.get_job(policy, subject_id), after)
+        task = await policy.get_task(subject_id)
     except ConnectionError as error:
         if "text/event-stream" not in request.headers.get("accept", ""):
             raise
         # Report the failure as an error event instead of a 503. A browser's EventSource gives up
         # after a 503, but reconnects after an error event.
         return error_stream_response(error)
-    items = policy.client.tasks.stream(task.id, after=request.headers.get("last-event-id"))
+    items = policy.client.tasks.stream(task.id, after=after)
 
     async def events() -> AsyncGenerator[ServerSentEvent]:
         async for item in items:
@@ -122,6 +126,23 @@ async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
             elif item.kind == "end":
                 data = await _describe(policy, await policy.get_task(task.id))
             yield json_event(item.kind, data, item.cursor)
+
+    return stream_response(events())
+
+
+def _stream_job(policy: CallerPolicy, job: AsyncJob, after: str | None) -> ASGIApp:
+    items = job.stream(after=after)
+
+    async def events() -> AsyncGenerator[ServerSentEvent]:
+        async for item in items:
+            if item.kind == "end":
+                task = await policy.find_task(job.id)
+                data = (
+                    await _describe(policy, task) if task else {"id": job.id, "state": item.state}
+                )
+                yield json_event(item.kind, data, item.cursor)
+            elif job_stream.may_see_item(policy.caller, job.id, item):
+                yield json_event(item.kind, job_stream.describe_item(item), item.cursor)
 
     return stream_response(events())
 

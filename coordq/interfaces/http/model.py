@@ -128,11 +128,19 @@ class APIRequest:
         fields = ", ".join(f'"{name}": ...' for name in kind.model_fields)
         raise InvalidInput(f"{subject} is not valid: {first['msg']}. Send {{{fields}}}.")
 
+    def _read_query(self) -> dict[str, str]:
+        return dict(parse_qsl(self.scope["query_string"].decode("latin-1"), keep_blank_values=True))
+
+    def read_job_flag(self) -> bool:
+        """Returns the query parameter `job`."""
+        text = self._read_query().get("job", "false")
+        if text not in {"true", "false"}:
+            raise InvalidInput(f"job={text!r:.80}: give true or false.")
+        return text == "true"
+
     def read_wait(self) -> float:
         """Returns the query parameter `wait` in seconds, and rejects any other parameter."""
-        query = dict(
-            parse_qsl(self.scope["query_string"].decode("latin-1"), keep_blank_values=True)
-        )
+        query = self._read_query()
         text = query.pop("wait", "0")
         for name in query:
             raise InvalidInput(f"There is no query parameter {name!r:.80}. The only one is 'wait'.")

@@ -69,8 +69,12 @@ class Caller:
     @property
     def is_restricted(self) -> bool:
         """Whether the caller is limited to a tenant or to certain tasks."""
-        has_all_tasks = self.tasks is None or "*" in self.tasks
-        return self.tenant is not None or not has_all_tasks
+        return self.tenant is not None or not self.has_all_tasks
+
+    @property
+    def has_all_tasks(self) -> bool:
+        """Whether the caller is not limited to certain tasks."""
+        return self.tasks is None or "*" in self.tasks
 
     def has_task(self, name: str) -> bool:
         """Returns whether the caller's `tasks` allow this task name."""

@@ -317,6 +317,7 @@ class TasksAPI(APIBase):
         if tracing.tracer is not None:
             items = list(items)
             task_name = tracing.shared_task_name(items)
+        flush_earlier_output()
         common = with_parent_ids(options) if "depends_on" in options else options
         with tracing.sending("enqueue", options.get("queue"), task_name) as note:
             if "depends_on" in common:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -21,7 +21,9 @@ from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs.calls import expire_logs
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from tests.raising import raises_code
+from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.full_redis.test_making_room import take_all_that_can_go
 
 pytestmark = pytest.mark.integration
 
@@ -229,6 +231,43 @@ def test_a_question_follows_the_chunks_before_it(client: Client) -> None:
     assert (reply.kind, reply.correlation_id) == ("reply", question.id)
 
 
+@bear.on("review", durable=True)
+async def review(ctx: Context) -> str:
+    await ctx.emit("reading")
+    return "fine"
+
+
+@host.task
+async def ask_for_review(ctx: Context) -> None:
+    await ctx.ask("topic:review", "draft")
+
+
+def test_a_durable_listener_is_a_member(client: Client) -> None:
+    assert said(read(start(client, "ask_for_review")))[:-1] == [
+        ("message", "host", "draft"),
+        ("start", "bear", "bear.review"),
+        ("chunk", "bear", "reading"),
+        ("message", "bear", "fine"),
+    ]
+
+
+@host.task
+async def spawn_in_order(ctx: Context) -> None:
+    for key in ("researcher", "writer", "ed"):
+        await ctx.spawn("speak", {"text": key}, key=key)
+
+
+def test_children_are_listed_in_the_order_of_their_spawns(client: Client) -> None:
+    job = start(client, "spawn_in_order")
+    client.tasks.result(job.id, timeout=20)
+
+    assert [key.partition("#")[0] for key in client.tasks.children(job.id)] == [
+        "researcher",
+        "writer",
+        "ed",
+    ]
+
+
 def test_a_retry_drops_chunks_and_is_no_second_start(client: Client) -> None:
     kinds = [one.kind for one in read(start(client, "delegate", name="stumble"))]
 
@@ -349,6 +388,25 @@ def test_logs_are_deleted_after_the_first_task_and_readers_are_told(client: Clie
     for cursor in (None, items[0].cursor):
         with raises_code("output-lost"):
             list(job.stream(after=cursor, timeout=20))
+
+
+def test_a_full_redis_clears_the_logs_of_ended_jobs(new_server: Callable[..., Server]) -> None:
+    server = new_server()
+    with coordq.connect(server.url) as client:
+        with InProcessWorker(client, host, bull):
+            ended = start(client, "crowd", size=2)
+            *_, last, _ = ended.stream(timeout=20)
+            waiting = start(client, "delegate", name="ask_twice")
+            wait_until(client.tasks.approvals)
+        index = job_keys.job_logs(keys.root(client.namespace, 0))
+        client.engine.execute(0, "ZADD", index, 0, ended.id, 0, waiting.id)
+
+        take_all_that_can_go(server, client)
+
+        with raises_code("output-lost"):
+            list(ended.stream(timeout=20))
+        assert [one.kind for one in ended.stream(after=last.cursor, timeout=20)] == ["end"]
+        assert next(waiting.stream(timeout=20)).kind == "start"
 
 
 @host.task

@@ -456,6 +456,7 @@ class BusAPI(APIBase):
         request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = self._topology() if request.sender else None
         pass_on_budgets(self._engine)
+        flush_earlier_output()
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:
             decision = self._routing.route(text, among=send.among)

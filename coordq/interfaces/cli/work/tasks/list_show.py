@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from threading import Event
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +49,7 @@ from coordq.interfaces.task_history import (
     with_plan_items,
 )
 from coordq.interfaces.text_format import format_time, json_text, value_text
+from coordq.work.journal.output.model import OutputItem
 from coordq.work.tasks.history.model import summary_as_task
 from coordq.work.tasks.model import step_name
 
@@ -273,10 +274,11 @@ def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
 @_id_argument
 @option("--timeout", "How long to wait. Default: no limit.", type=DURATION)
 @option("--follow -f", "First print the task's streamed output, as it arrives.", is_flag=True)
+@option("--job", "Follow the task's whole job: all its tasks and messages.", is_flag=True)
 # --wait is accepted for symmetry with `coordq enqueue`, but this command always waits.
 @option("--wait", is_flag=True, hidden=True, expose_value=False)
 def result_command(
-    cli: GlobalOptions, *, task_id: str, timeout: float | None, follow: bool
+    cli: GlobalOptions, *, task_id: str, timeout: float | None, follow: bool, job: bool
 ) -> None:
     """Wait for a task and print its result.
 
@@ -290,24 +292,36 @@ def result_command(
         explaining_wait(cli, why_task_waits, task_id, timeout),
     ):
         try:
-            if follow:
-                _print_stream(cli, task_id, timeout)
+            if job:
+                _print_stream(
+                    cli, cli.client.jobs.get(task_id).stream(timeout=timeout), names_agents=True
+                )
+            elif follow:
+                _print_stream(
+                    cli, cli.client.tasks.stream(task_id, timeout=timeout), names_agents=False
+                )
         except NotFound as error:
             if error.code != "output-lost" or cli.json:
                 raise
             cli.print_note(f"coordq: {error.message}")
         result = cli.client.tasks.result(task_id, timeout=timeout)
-    print_result = cli.print_item if follow else cli.print
+    print_result = cli.print_item if follow or job else cli.print
     print_result({"id": task_id, "result": result}, *result_lines(result))
 
 
-def _print_stream(cli: GlobalOptions, task_id: str, timeout: float | None) -> None:
-    """Prints a task's streamed output until the task ends."""
+def _print_stream(cli: GlobalOptions, items: Iterable[OutputItem], *, names_agents: bool) -> None:
+    """Prints the stream of a task or job until it ends."""
     is_line_open = False
-    for item in cli.client.tasks.stream(task_id, timeout=timeout):
+    speaking_task = ""
+    for item in items:
         if cli.json:
             cli.print_item(item)
-        elif isinstance(item.chunk, str):
+            continue
+        if names_agents and item.kind == "chunk" and item.task_id != speaking_task:
+            print_text("\n" * is_line_open + printable(f"[{item.agent}]"))
+            is_line_open = False
+        speaking_task = item.task_id if item.kind == "chunk" else ""
+        if isinstance(item.chunk, str):
             write_text(item.chunk, sys.stdout)
             is_line_open = not item.chunk.endswith("\n") if item.chunk else is_line_open
         else:
@@ -319,6 +333,18 @@ def _print_stream(cli: GlobalOptions, task_id: str, timeout: float | None) -> No
             elif item.kind == "drop":
                 source = f"step {step_name(item.step)!r}" if item.step else "the handler"
                 cli.print_note(f"coordq: discard the output of {source} from chunk {item.index} on")
+            elif item.kind != "end":
+                print_text(printable(f"[{item.agent}] {_job_event_text(item)}"))
+
+
+def _job_event_text(item: OutputItem) -> str:
+    if item.message is not None:
+        to = ", ".join(item.recipients or [item.message.channel])
+        preposition = "on" if item.message.kind.startswith("reply") else "to"
+        return f"{item.message.kind} {preposition} {to}: {json_text(item.message.body)}"
+    if item.kind == "approval":
+        return f"needs the approval {item.key!r} in task {item.task_id}"
+    return f"starts {item.name} as task {item.task_id}"
 
 
 @click.command("why", cls=CLICommand)
