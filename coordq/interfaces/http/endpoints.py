@@ -108,7 +108,7 @@ async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     subject_id, after = request.path_params["id"], request.headers.get("last-event-id")
     try:
         if request.read_job_flag():
-            return _stream_job(policy, await job_stream.get_job(policy, subject_id), after)
+            return _stream_job(policy, await policy.get_job(subject_id), after)
         task = await policy.get_task(subject_id)
     except ConnectionError as error:
         if "text/event-stream" not in request.headers.get("accept", ""):

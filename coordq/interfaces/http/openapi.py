@@ -178,7 +178,9 @@ def _reading_paths() -> Schema:
     about_events = "The events `chunk` and `drop`, and then `end` or `error`. Their data is JSON."
     events = {"200": _response(about_events, {}, "text/event-stream")}
     get = _operation("get_task", "Get a task, or wait for its result", [_ID, _WAIT], task)
-    stream = _operation("stream_task", "Stream the output of a task", [_ID, _WHOLE_JOB, _LAST_EVENT], events)
+    stream = _operation(
+        "stream_task", "Stream the output of a task", [_ID, _WHOLE_JOB, _LAST_EVENT], events
+    )
     job = {"200": _response("Its cost, and its first unfinished tasks.", _JOB)}
     get_job = _operation("get_job", "Get the job of a task", [_ID], job)
     operations = {"/tasks/{id}": get, "/tasks/{id}/stream": stream, "/tasks/{id}/job": get_job}

@@ -22,7 +22,7 @@ from coordq.engine.codes import STATE
 from coordq.errors import NotFound
 from coordq.work.jobs.calls import JobActivity, get_activity
 from coordq.work.journal.output.model import OutputItem
-from coordq.work.journal.output.reader import OutputReader, Source, Watchers
+from coordq.work.journal.output.reader import ItemSource, OutputReader, Watchers
 from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.history.api import find_summary
@@ -60,7 +60,7 @@ class JobReader(OutputReader):
         return await super().read(timeout_s)
 
     @override
-    def _complete_until(self, source: Source) -> float:
+    def _complete_until(self, source: ItemSource) -> float:
         is_final = source.position.state in {STATE.SUCCEEDED, "missing"}
         return math.inf if is_final else source.read_us
 
@@ -108,7 +108,7 @@ class JobReader(OutputReader):
         return "missing"
 
     @override
-    async def _describe(self, source: Source, about: bytes) -> dict[str, Any]:
+    async def _describe(self, source: ItemSource, about: bytes) -> dict[str, Any]:
         self._news_at = monotonic()
         self._check_at = min(self._check_at, self._news_at + _CHECK_MIN_S)
         if source is self._first:

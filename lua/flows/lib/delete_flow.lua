@@ -48,6 +48,9 @@ local function delete_flow_page(flow, limit, on_delete)
   end
   delete_keys_of_additions(flow, key)
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. flow)
+  -- Nobody can read the stream of the flow's job any more. jobs/lib/review_logs deletes the rest.
+  redis.call('UNLINK', KEYS[1] .. 'job-log:' .. flow)
+  redis.call('ZREM', KEYS[1] .. 'job-logs', flow)
   redis.call('ZREM', KEYS[1] .. 'flows', flow)
   redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)

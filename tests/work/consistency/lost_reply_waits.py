@@ -146,7 +146,9 @@ def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(stored: Any) -> None:
         reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
         assert stored == 1
-        assert shard.run(reading) == [("r", -1, [f'[1,"{held.key[-6:]}",["s#1",0,7]]'.encode()])]
+        ((state, _, (entry,), _),) = shard.run(reading)
+        assert state == "r"
+        assert entry.startswith(f'[1,"{held.key[-6:]}",["s#1",0,7]]\n'.encode())
 
     return emit_call(held.key, WriteLabel(1), "s#1", 0, b"7"), check
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.work.tasks.model import TaskState
-
-if TYPE_CHECKING:
-    from coordq.fleet.bus.model import Message
 
 CHUNK_MAX: Final = 64 * 1024
 """The maximum size of one chunk, in bytes of JSON."""
@@ -62,8 +59,8 @@ class OutputItem(JSONFields):
     """In a job's stream, the name of the task. It is "" in the chunks of the job's first task."""
     tenant: str = ""
     """The tenant of the task that `name` names, or of the message."""
-    message: Message | None = None
-    """The message, reply or turn of a session."""
+    message: Any = None
+    """The message, reply or turn of a session, as a `coordq.Message`."""
     recipients: tuple[str, ...] | None = None
     """The participants that a turn is addressed to, if it is not for all of them."""
     key: str = ""

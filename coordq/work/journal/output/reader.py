@@ -73,7 +73,7 @@ class StoredItem(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Source:
+class ItemSource:
     """A task's output, or one shard's part of a job's log."""
 
     label: str
@@ -100,7 +100,7 @@ class OutputReader:
         self.reads_one_task = not children
         self._cursor = _parse_cursor(task_id, after)
         self._spawned = 0 if children else -1
-        self._sources: dict[str, Source] = {}
+        self._sources: dict[str, ItemSource] = {}
         self._is_last_round = False
         self._first = self._add_task(task_id, task_id)
 
@@ -143,7 +143,7 @@ class OutputReader:
                 source.page = self._watchers[position.shard].get().next_page(source.position)
         return is_repeat
 
-    def _complete_until(self, source: Source) -> float:
+    def _complete_until(self, source: ItemSource) -> float:
         """Returns the time before which a source is taken to have no further item."""
         # Asking every descendant again for each live item would cost too much.
         return math.inf if source.read_us else 0
@@ -164,19 +164,19 @@ class OutputReader:
                 until_us = min(until_us, self._complete_until(source))
             yield OutputItem(cursor=self._cursor_text(), time_ms=time_us // 1000, **fields)
 
-    def _add_task(self, task_id: str, parent: str) -> Source:
+    def _add_task(self, task_id: str, parent: str) -> ItemSource:
         return self._add(task_id, task_id[-_TAIL:], parent)
 
-    def _add(self, task_id: str, label: str, parent: str, log: int = -1) -> Source:
+    def _add(self, task_id: str, label: str, parent: str, log: int = -1) -> ItemSource:
         name = task_id if log < 0 else label
         if name not in self._sources:
             read, _, run = self._cursor.get(label, "0").partition("r")
             position = OutputPosition(task_id, int(read), "", self._spawned, run, log)
             steps: set[str] | None = set() if read == "0" and log < 0 else None
-            self._sources[name] = Source(label, position, parent, steps)
+            self._sources[name] = ItemSource(label, position, parent, steps)
         return self._sources[name]
 
-    async def _take_page(self, source: Source, page: OutputPage | Exception) -> None:
+    async def _take_page(self, source: ItemSource, page: OutputPage | Exception) -> None:
         if isinstance(page, Exception):
             raise page.with_traceback(None)
         before = source.position
@@ -199,7 +199,7 @@ class OutputReader:
         for text in texts:
             await self._take_entry(source, text)
 
-    async def _take_entry(self, source: Source, text: bytes) -> None:
+    async def _take_entry(self, source: ItemSource, text: bytes) -> None:
         """Adds the new items of one write. lua/tasks/emit.lua describes the format."""
         position = source.position
         items, _, about = text.partition(b"\n")
@@ -218,7 +218,7 @@ class OutputReader:
             if len(source.steps) > _STEPS_MAX:
                 source.steps = None
 
-    async def _describe(self, source: Source, about: bytes) -> dict[str, Any]:
+    async def _describe(self, source: ItemSource, about: bytes) -> dict[str, Any]:
         """Returns the fields that the items of an entry share. `about` lacks the entry's time."""
         agent = "" if about == b"-" else about.decode()
         return {"kind": "chunk", "task_id": source.position.task_id, "agent": agent}
@@ -230,7 +230,7 @@ class OutputReader:
         watcher = self._watchers[shard].get()
         raise await watcher.query(lambda engine: engine.explain_missing(shard, error))
 
-    def _start_again(self, source: Source) -> None:
+    def _start_again(self, source: ItemSource) -> None:
         """Adds "drop" items that retract all output read from a task, and restarts reading.
 
         This is needed when Redis has lost output, because the reader cannot tell which chunks are
