@@ -98,8 +98,18 @@ local function make_room(call, channel, lane, size)
   return result == 'room'
 end
 
+-- Adds the message at ARGV[at] to its job's log. Returns whether it has a job.
+local function log_if_in_job(lane, channel, entry_id, at)
+  local header = ARGV[at + 1]
+  if not string.find(header, ',"j":"', 1, true) then return false end
+  local text = ARGV[at] == '' and header or header .. '\n' .. ARGV[at + 2]
+  log_message(lane .. channel.name, entry_id, text)
+  return true
+end
+
 -- Appends up to `amount` messages to a channel, starting at ARGV[at], and stops at the first that
--- does not fit. Returns the entry IDs and headers of the appended messages.
+-- does not fit, or when logging them has used up the work budget. Returns the entry IDs and headers
+-- of the appended messages.
 local function append(call, channel, lane, at, amount)
   local CLOSING_BRACE = 125
   local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
@@ -136,13 +146,14 @@ local function append(call, channel, lane, at, amount)
     end
     headers[i] = header
     -- Most headers have only an ID. Character 30 then closes the object, and no search is needed.
-    if string.byte(header, 30) ~= CLOSING_BRACE and string.find(header, ',"j":"', 1, true) then
-      log_message(lane .. channel.name, ids[i], is_compact and header or header .. '\n' .. body)
+    if string.byte(header, 30) ~= CLOSING_BRACE and log_if_in_job(lane, channel, ids[i], at) then
+      call.paused = i < amount and work_left() <= 0
     end
     channel.entries = channel.entries + 1
     channel.used_bytes = channel.used_bytes + size
     if size > channel.largest then channel.largest = size end
     at = at + MESSAGE_FIELDS
+    if call.paused then break end
   end
   if fill_level(channel, channel.entries) >= 1 then mark_full(channel, channel.entries) end
   return ids, headers

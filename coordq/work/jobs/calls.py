@@ -101,6 +101,3 @@ def erase_tasks(action: str, ids: Sequence[str]) -> Call[int]:
 def remove_from_history(shard: int, page: str, ids: Iterable[str]) -> Call[bool]:
     """Removes tasks from one page of the history."""
     return Call("history/remove", shard, (page, *ids), bool)
-def delete_log(shard: int, job_id: str) -> Call[bool]:
-    """Deletes one shard's part of a job's stream. Returns whether there was one."""
-    return Call("jobs/delete_log", shard, (job_id,), bool)

@@ -106,7 +106,7 @@ local function log_message(stream, entry, text, recipients)
   if not job or #job ~= LENGTH.ID then return end
   local turn = recipients and string.match(entry, '^%d+') .. ' ' .. recipients or '0 *'
   append(job, 1, '', '- message - -\n' .. stream .. ' ' .. turn .. '\n' .. text)
-  spend_work(4 + #text / WORK.BYTES_PER_UNIT)
+  spend_work(6 + #text / WORK.BYTES_PER_UNIT)
   if not entry then return end
   local key = KEYS[1] .. 'job-messages:' .. job
   local length = redis.pcall('LPUSH', key, now_text .. ' ' .. stream .. ' ' .. entry)

@@ -29,8 +29,6 @@ from coordq.interfaces.checks.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.jobs.calls import BILLS_PAGE, delete_bill, expire_logs, get_activity
-from coordq.work.jobs.bills import delete_bills_of_tenant
-from coordq.work.jobs.calls import BILLS_PAGE, delete_log, expire_logs, get_activity
 from coordq.work.jobs.spending import MODELS_MAX, Amount, RunSpending
 from coordq.work.journal import run_cache_calls as run_cache
 from coordq.work.limits import step_calls
@@ -251,7 +249,6 @@ async def erased_tenant(run: ScenarioRun) -> None:
     await run.work(durable)
     await client.tasks.enqueue_many(run.items(), queue=name, tenant=name)
     await client.tenants.erase(name, timeout=0)
-    await run.call(delete_log(0, job.id))
 
 
 @with_values

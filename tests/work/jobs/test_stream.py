@@ -420,6 +420,17 @@ async def ignore() -> None:
     pass
 
 
+@host.task
+async def publish_in_bulk(ctx: Context) -> None:
+    await ctx.client.bus.publish_many([("ignored", number) for number in range(300)])
+
+
+def test_a_batch_that_takes_several_calls_is_logged_once(client: Client) -> None:
+    items = start(client, "publish_in_bulk").stream(timeout=60)
+
+    assert [one.message.body for one in items if one.message] == list(range(300))
+
+
 def test_a_log_is_bounded(client: Client) -> None:
     job = start(client, "flood")
     client.tasks.result(job.id, timeout=60)
