@@ -566,7 +566,9 @@ class MessageConsumer:
             if metrics.records_runs:
                 running = _timed(claim, running)
             outcome = await running
-            if claim.is_cancelled and outcome and outcome.kind != "succeeded":
+            # The listener may have failed because a cancel has just closed its session.
+            has_failed = outcome is not None and outcome.kind != "succeeded"
+            if has_failed and _needs_check(claim) and await self._is_cancelled(claim):
                 return await self._drop(consumer, claim)
             if outcome and claim.needs_reply:
                 problem = await self._answer(claim, outcome)
