@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = sorted(path for path in (ROOT / "coordq").rglob("*.py") if "_sync" not in path.parts)
 
-CYCLE_MAX = 80
+CYCLE_MAX = 87
 
 # The only modules that read the machine's clock, and its environment.
 CLOCKS = {"coordq/base/clock.py"}

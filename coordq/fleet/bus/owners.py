@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING
 from coordq.base.handler_state import claims_of_caller, is_served
 from coordq.base.ids import is_id, shard_of
 from coordq.engine.call import Call
-from coordq.work.tasks.calls.claim import is_message_claim
+from coordq.work.tasks.calls.claim import MessageClaimLike, is_message_claim
 from coordq.work.tasks.origin import Origin
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
-    from coordq.fleet.bus.listeners.message_claim import MessageClaim
 
 
 def owner_of_caller(namespace: str) -> str:
@@ -36,11 +35,11 @@ def adopt(owner_id: str, adopted_id: str = "") -> Call[str]:
     return Call("tasks/adopt", shard_of(owner_id), (owner_id, adopted_id), str)
 
 
-async def is_withdrawn(engine: AsyncEngine, claim: MessageClaim, task_id: str = "") -> bool:
+async def is_withdrawn(engine: AsyncEngine, claim: MessageClaimLike, task_id: str = "") -> bool:
     """Returns whether a message's owner is cancelled. `task_id` is cancelled with that owner."""
     owner_id = claim.owner_id
     if not is_id(owner_id) or shard_of(owner_id) >= engine.shards:
         return False
     state = await engine.run(adopt(owner_id, task_id))
     # A session may outlive the record of its opener, whereas nobody waits for the answer then.
-    return state == "cancelled" or (state == "missing" and not claim.message.turn)
+    return state == "cancelled" or (state == "missing" and not claim.session_speaker)

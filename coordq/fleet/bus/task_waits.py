@@ -161,8 +161,13 @@ class _Question:
 
     async def _suspends(self, run: DurableRun, call: WaitCall) -> bool:
         """Returns False if a suspension could break a handler that only asks and has no waits."""
-        is_durable = run.writer.last_number > 0 or bool(run.claim.spec.delivery)
-        if not self.may_suspend or not (is_durable or run.in_memory.may_wait(0)):
+        spec = run.claim.spec
+        is_durable = run.writer.last_number > 0 or bool(spec.delivery)
+        # A plain listener may be waiting for this task. Only a wait in memory detects that cycle.
+        is_of_listener = bool(spec.message_chain) and not spec.delivery and not spec.parent
+        if not self.may_suspend or is_of_listener:
+            return False
+        if not (is_durable or run.in_memory.may_wait(0)):
             return False
         return await run.waits.suspension.is_undisturbed(call)
 

@@ -11,9 +11,14 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+from uuid import uuid4
 
+from pydantic_core import to_json
+
+from coordq.base.ids import created_ms, derived_id
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.codes import SETTLEMENT
+from coordq.engine.codes import OPTION, SETTLEMENT
 from coordq.errors import (
     BlobStoreUnavailable,
     CoordqError,
@@ -25,17 +30,25 @@ from coordq.errors import (
     TaskNotFound,
 )
 from coordq.fleet.bus.calls.receive import EVENTS
-from coordq.fleet.bus.listeners.delivery_task import task_reply, task_request
+from coordq.fleet.bus.listeners.delivery_task import task_reply
+from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.owners import is_withdrawn
 from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
+from coordq.work.handlers.catalog_entry import published_options
 from coordq.work.handlers.listener import ListenerTask
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.cancel import cancel_task
+from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.task_builder import TaskBuilder
+from coordq.work.tasks.options.key_templates import fill_keys
+from coordq.work.tasks.options.model import merge_options
+from coordq.work.tasks.origin import Origin
+from coordq.work.tasks.shards.placement import shard_of_task
+from coordq.work.tasks.task_builder import TaskBuilder, with_content_digest
 from coordq.work.values.ambiguous_values import with_other_readings
+from coordq.work.values.headers import DETAILS_HEADER
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
@@ -46,12 +59,15 @@ CHECK_MS: Final = 60_000
 RETRY_MS: Final = 1000
 REASON_MAX: Final = 200
 REPLACED: Final = "its listener was renamed or is no longer durable, and gets the message again"
+RESULT_TTL_S: Final = 86_400
+"""The default `result_ttl`. The result must last until a consumer has sent it as the reply."""
+_NOT_STORED: Final = ("body", "clock", "audience", "attempt", "details", "other_readings")
 _TEMPORARY: Final = (RedisFull, RedisUnreachable, ReadOnly, BlobStoreUnavailable)
 
 _log: Final = logging.getLogger("coordq.worker")
 
 
-class Decision(NamedTuple):
+class DeliveryAction(NamedTuple):
     """What becomes of a delivery, as in `Settlement`."""
 
     action: str
@@ -67,7 +83,7 @@ class DurableListeners:
         self._groups = groups
         self._builder = TaskBuilder(engine.shards)
 
-    async def handle(self, claim: MessageClaim, group: str) -> Decision | None:
+    async def handle(self, claim: MessageClaim, group: str) -> DeliveryAction | None:
         """Handles a message whose listener is durable, or was so when it first got the message.
 
         Returns None if the message is left to the executor. That runs a plain listener, and passes
@@ -85,12 +101,12 @@ class DurableListeners:
             return None if body is None else await self._start(claim, body)
         except _TEMPORARY as error:
             _log.warning("message %s (%s) has to wait: %s", claim.id, claim.name, error)
-            return Decision(SETTLEMENT.RETURN, RETRY_MS)
+            return DeliveryAction(SETTLEMENT.RETURN, RETRY_MS)
         except CoordqError as error:
             reason = f"{error.code}: {error.message}"[:REASON_MAX]
             _log.error("message %s (%s) becomes a dead letter: %s", claim.id, claim.name, reason)
             await self._reply(claim, claim.id, {"code": "failed", "message": reason}, "error")
-            return Decision(SETTLEMENT.DEAD_LETTER, reason=reason)
+            return DeliveryAction(SETTLEMENT.DEAD_LETTER, reason=reason)
 
     async def _read(self, task_id: str) -> Task | None:
         if task_id:
@@ -113,16 +129,16 @@ class DurableListeners:
         await self._engine.run(cancel_task(task.id, reason=REPLACED, force=True))
         return True
 
-    async def _start(self, claim: MessageClaim, body: bytes) -> Decision:
+    async def _start(self, claim: MessageClaim, body: bytes) -> DeliveryAction:
         message = claim.message
         is_event = claim.entry.received.place[0] == EVENTS
         # Each event about one of the listener's own tasks would cause further events.
         if is_event and message.body.get("name") == claim.listener.task_name:
-            return Decision(SETTLEMENT.ACK)
-        request = await blobs.store_args(self._engine, task_request(claim, body, self._builder))
+            return DeliveryAction(SETTLEMENT.ACK)
+        request = await blobs.store_args(self._engine, _task_request(claim, body, self._builder))
         result = await operations.enqueue(self._engine, request)
         if is_event:  # Events share their stream entries, have no order and need no reply.
-            return Decision(SETTLEMENT.ACK)
+            return DeliveryAction(SETTLEMENT.ACK)
         await is_withdrawn(self._engine, claim, result.id)  # If so, this cancels the task.
         if result.created:
             return _await_task(claim, result.id)
@@ -130,7 +146,7 @@ class DurableListeners:
             return await self._follow(task, claim)
         return await self._give_up(claim, result.id, "failed", "has been deleted")
 
-    async def _follow(self, task: Task, claim: MessageClaim) -> Decision:
+    async def _follow(self, task: Task, claim: MessageClaim) -> DeliveryAction:
         if not task.state.ended:
             return _await_task(claim, task.id)
         if task.state is not TaskState.SUCCEEDED:
@@ -144,14 +160,16 @@ class DurableListeners:
                 await self._reply(claim, task.id, result, "last")
             except PayloadTooLarge as error:
                 return await self._give_up(claim, task.id, "failed", f"cannot reply: {error}")
-        return Decision(SETTLEMENT.ACK)
+        return DeliveryAction(SETTLEMENT.ACK)
 
-    async def _give_up(self, claim: MessageClaim, task_id: str, code: str, what: str) -> Decision:
+    async def _give_up(
+        self, claim: MessageClaim, task_id: str, code: str, what: str
+    ) -> DeliveryAction:
         """Replies with an error. The message is dropped, since a failed task is the dead letter."""
         text = " ".join(f"task {task_id} {what}".split())[:REASON_MAX]
         error = {"code": code if code in PROPAGATED_ERRORS else "failed", "message": text}
         await self._reply(claim, task_id, error, "error")
-        return Decision(SETTLEMENT.TASK_FAILED, reason=text)
+        return DeliveryAction(SETTLEMENT.TASK_FAILED, reason=text)
 
     async def _reply(self, claim: MessageClaim, task_id: str, body: Any, kind: str) -> None:
         if not claim.needs_reply:
@@ -165,13 +183,55 @@ class DurableListeners:
             _log.warning("message %s (%s) could not be answered: %s", claim.id, claim.name, error)
 
 
-def _await_task(claim: MessageClaim, task_id: str) -> Decision:
+def _task_request(claim: MessageClaim, body: bytes, builder: TaskBuilder) -> TaskRequest:
+    """Builds the task for a delivery. Each delivery of one stream entry gives the same ID.
+
+    Raises InvalidInput if the body cannot fill in the key of a limit.
+    """
+    listener, message, received = claim.listener, claim.message, claim.entry.received
+    assert listener.task is not None
+    arguments, whole = listener.task_arguments(body)
+    options: dict[str, Any] = {"result_ttl": RESULT_TTL_S, "priority": message.priority}
+    options |= published_options(listener.task)
+    # A full queue must not hold a message's slot. The capacity of the channel is the bound.
+    options |= {"tenant": message.tenant or None, "on_full": "force"}
+    if message.details:
+        options = merge_options(options, {"headers": {DETAILS_HEADER: whole + message.details}})
+    name = listener.task_name
+    template = builder.template(name, fill_keys(name, arguments, options))
+
+    envelope = {
+        field: value
+        for field, value in message._asdict().items()
+        if field not in _NOT_STORED and value != Message._field_defaults.get(field)
+    }
+    place = f"{claim.shard},{received.group},{received.place},{received.entry_id}"
+    delivery = f"{place},{quote(to_json({**envelope, 'whole': whole}))}"
+    origin = Origin.of(claim)
+    template = template.with_budgets(origin.budgets).caused_by(origin)
+    template = template.with_field(OPTION.DELIVERY, delivery, delivery=delivery)
+
+    shard = shard_of_task(template.spec, builder.shards) if template.spec.limits else claim.shard
+    task_id = derived_id(_stored_ms(claim), shard, f"{name} {place} {message.id}")
+    if received.place[0] == EVENTS and received.header:
+        task_id = derived_id(0, shard, uuid4().hex)  # All notices of missed events look alike.
+    return with_content_digest(builder.request(template, arguments, task_id))
+
+
+def _stored_ms(claim: MessageClaim) -> int:
+    message = claim.message
+    if message.turn:  # The entry ID of a turn is its number, and a notice has no time.
+        return message.sent_ms or created_ms(message.channel[1:])
+    return int(claim.entry.received.entry_id.partition("-")[0])
+
+
+def _await_task(claim: MessageClaim, task_id: str) -> DeliveryAction:
     # A question keeps its order by itself, because its sender waits. If it held up the mailbox,
     # an agent could serve only one job at a time, and two agents could not ask each other.
     is_strict = claim.message.turn or claim.listener.explicit_settings.get("ordered")
     is_aside = claim.needs_reply and claim.listener.reads_mailbox and not is_strict
     action = SETTLEMENT.AWAIT_TASK_ASIDE if is_aside else SETTLEMENT.AWAIT_TASK
-    return Decision(action, CHECK_MS, task_id)
+    return DeliveryAction(action, CHECK_MS, task_id)
 
 
 def _valid_body(claim: MessageClaim) -> bytes | None:
