@@ -10,9 +10,8 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  owner     the ID of the owning task
 ARGV[2]  adopted   the ID of a session or task, or "" only to read the owner's state
 
-Returns  "cancelled"  the owner is cancelled, and `adopted` is being cancelled too
-         "missing"    there is no such task
-         "ok"         otherwise
+Returns  1 if the owner is cancelled, and `adopted` is being cancelled too. Otherwise 0, also if
+         there is no such task
 ]]
 --- @import cancel_task from tasks/lib/cancel
 --- @import flush_changes from tasks/lib/finalize_task
@@ -21,19 +20,19 @@ Returns  "cancelled"  the owner is cancelled, and `adopted` is being cancelled t
 --- @import tasks/lib/retention as retention
 
 local owner = load_record(ARG.owner)
-if not owner then return 'missing' end
+if not owner then return 0 end
 local key = KEYS[1] .. 'spawned:' .. owner.id
 local is_cancelled = owner.state == STATE.CANCELLED
   or has_flag(owner, FLAG.CANCEL_REQUESTED)
   or tonumber(redis.call('HGET', key, 'cancelled_version')) == tonumber(owner.version)
-if ARG.adopted == '' then return is_cancelled and 'cancelled' or 'ok' end
+if ARG.adopted == '' then return is_cancelled and 1 or 0 end
 
 -- This no-op write lets the script run even when Redis is out of memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if is_cancelled then
   retention.cancel_adopted(ARG.adopted, cancel_task)
   flush_changes()
-  return 'cancelled'
+  return 1
 end
 local is_new = owner.state ~= STATE.SUCCEEDED and redis.call('HSETNX', key, 'a:' .. ARG.adopted, 1)
 if is_new == 1 then
@@ -42,4 +41,4 @@ if is_new == 1 then
   redis.call('RPUSH', KEYS[1] .. 'needs:' .. owner.id, ARG.adopted)
   write_flag(owner, FLAG.NEEDS_OTHERS)
 end
-return 'ok'
+return 0

@@ -30,9 +30,9 @@ def owner_of_caller(namespace: str) -> str:
     return "" if claim.session_speaker else claim.owner_id
 
 
-def adopt(owner_id: str, adopted_id: str = "") -> Call[str]:
-    """Lets a task's cancel reach a session or task. Returns "ok", "cancelled" or "missing"."""
-    return Call("tasks/adopt", shard_of(owner_id), (owner_id, adopted_id), str)
+def adopt(owner_id: str, adopted_id: str = "") -> Call[bool]:
+    """Lets a task's cancel reach a session or task. Returns whether it is cancelled already."""
+    return Call("tasks/adopt", shard_of(owner_id), (owner_id, adopted_id), bool)
 
 
 async def is_withdrawn(engine: AsyncEngine, claim: MessageClaimLike, task_id: str = "") -> bool:
@@ -40,6 +40,4 @@ async def is_withdrawn(engine: AsyncEngine, claim: MessageClaimLike, task_id: st
     owner_id = claim.owner_id
     if not is_id(owner_id) or shard_of(owner_id) >= engine.shards:
         return False
-    state = await engine.run(adopt(owner_id, task_id))
-    # A session may outlive the record of its opener, whereas nobody waits for the answer then.
-    return state == "cancelled" or (state == "missing" and not claim.session_speaker)
+    return await engine.run(adopt(owner_id, task_id))

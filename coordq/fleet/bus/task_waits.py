@@ -69,7 +69,8 @@ def ask(  # noqa: PLR0917
 
 def _has_journal(ctx: Context[Any], *, is_identified: bool) -> bool:
     """Returns whether the caller is the code of a task's handler, outside its steps."""
-    if ctx._backend is None or inline.runner is not None or ctx.cancelled or ctx._over:
+    is_in_worker = ctx._backend is not None and ctx._handler is not None and inline.runner is None
+    if not is_in_worker or ctx.cancelled or ctx._over:
         return False
     if ctx._enclosing or framework_call.get() or ctx._is_around_sync_handler():
         return False

@@ -56,7 +56,9 @@ def test_an_ended_task_stays_as_it_ended(shard: ShardClient, kind: str) -> None:
     before = shard.dump()
 
     assert shard.cancel(task_id).state.value == kind
-    assert shard.dump() == before
+    # A failed task only gets a mark, which withdraws the questions that it may have left open.
+    mark = {f"{shard.root}spawned:{task_id}"} if kind == "failed" else set()
+    assert {key: value for key, value in shard.dump().items() if key not in mark} == before
 
 
 def test_an_unknown_task_is_not_found(shard: ShardClient) -> None:

@@ -6,6 +6,7 @@ import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -113,6 +114,10 @@ def team(client: Client) -> Iterator[Client]:
         yield client
 
 
+def has_happened(count: int) -> bool:
+    return len(happened) >= count
+
+
 def asking_task(client: Client) -> str:
     return wait_until(client.tasks.approvals, what="the approval")[0].task_id
 
@@ -198,6 +203,21 @@ def test_replays_repeat_no_turn_and_turns_keep_their_order(team: Client) -> None
     assert session.ask("clerk", "last") == "LAST"
     said = [turn.body for turn in session.transcript() if turn.speaker == "clerk"]
     assert said == ["a 1", "a 2", "a 3", "b 1", "b 2", "b 3", "LAST"]
+
+
+def test_a_listener_of_events_gets_none_about_its_own_tasks(client: Client) -> None:
+    watcher = Agent("watcher")
+
+    @watcher.on("task.succeeded", durable=True)
+    async def note(name: str) -> None:
+        happened.append(name)
+
+    with InProcessWorker(client, lead, watcher):
+        for count in (1, 2):
+            publish.enqueue(client, "nobody.listens", None).result(30)
+            wait_until(partial(has_happened, count), what="the event")
+
+    assert happened == ["publish", "publish"]
 
 
 @pytest.mark.parametrize("topic", ["audit.plain", "audit.durable"])
