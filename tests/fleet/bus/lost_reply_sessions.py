@@ -141,3 +141,17 @@ def record_question_wait(bus: BusShard) -> tuple[Call[Any], Check]:
         assert bus.execute("ZCARD", question_waits(bus.root, "@ada")) == 1
 
     return find_question_cycle(wait, [HeldResource("@ada")], 1), check
+
+
+@case
+def watch_session(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The task is listed once."""
+    session_id = open_session(bus)
+    task_id = new_id(bus.shard)
+
+    def check(ending: Any) -> None:
+        key = lua_key(bus.root, "bus:session:<session_id>", session_id)
+        assert (ending, bus.execute("HGET", key, "waiters")) == ("", task_id.encode())
+        bus.run(talk.close(session_id, "done"))
+
+    return talk.watch(session_id, task_id), check

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -228,3 +229,30 @@ def test_the_permit_of_a_crashed_listener_is_freed(team: Client) -> None:
     assert team.engine.execute(0, "DEL", call_holder(keys.root(team.namespace, 0), holder))
 
     assert team.bus.ask("expert", "Why?", timeout=60)
+
+
+@pytest.mark.parametrize("caller", [sdk_stream, pydantic_ai, openai_agents, langchain])
+def test_the_budget_stops_the_model_calls_of_a_durable_listener(
+    client: Client, provider: LocalProvider, caller: Callable[[str], Any]
+) -> None:
+    lead, expert = coordq.Agent("lead"), coordq.Agent("expert")
+
+    @expert.on(durable=True)
+    async def answer() -> Any:
+        return await caller(provider.url)
+
+    @lead.task
+    async def ask_until_stopped(ctx: Context) -> None:
+        with contextlib.suppress(BudgetExceeded):
+            while True:
+                await ctx.ask("expert", "Why?", timeout=60)
+
+    client.limits.set("provider", concurrency=1)
+    with InProcessWorker(client, lead, expert):
+        handle = ask_until_stopped.options(budget=100).enqueue(client)
+        handle.result(120)
+
+    tokens = [call.tokens for call in provider.calls]
+    assert sum(tokens[:-1]) < 100 <= sum(tokens)
+    (group,) = client.jobs.get(handle.id).cost(by=["agent", "model"]).groups
+    assert (group.agent, group.model, group.tokens) == ("expert", "m", sum(tokens))

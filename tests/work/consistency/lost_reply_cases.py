@@ -8,6 +8,7 @@ from typing import Any
 
 from coordq.engine.call import Call
 from coordq.engine.data_loss import ClockStep, LossDetector
+from coordq.fleet.bus.owners import adopt
 from coordq.work.claims import calls as claim_calls
 from coordq.work.journal.calls import append, read_page
 from coordq.work.journal.model import Entry, WriteLabel
@@ -385,6 +386,18 @@ def cancel_waiting(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.queue().cancelled == 1
 
     return cancel.cancel_task(task_id), check
+
+
+@case
+def adopt_task(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The cancel of the owner reaches the task once."""
+    owner_id, task_id = shard.enqueue(), shard.enqueue()
+
+    def check(is_cancelled: Any) -> None:
+        shard.cancel(owner_id)
+        assert (is_cancelled, shard.queue().cancelled) == (False, 2)
+
+    return adopt(owner_id, task_id), check
 
 
 @case
