@@ -166,6 +166,8 @@ def test_a_reader_follows_output_and_searches_memory(shop: RestrictedShop) -> No
             list(reader.tasks.stream(task_id, timeout=0.2))
         writer.tasks.cancel(task_id)
         assert [item.kind for item in reader.tasks.stream(task_id, timeout=60)] == ["end"]
+        job = reader.jobs.get(task_id)
+        assert [item.kind for item in job.stream(timeout=60)] == ["end"]
         assert denials(shop.server, NAMESPACE) == []
 
         assert reader.memory.using(embedder="none").search("battery")
