@@ -20,7 +20,7 @@ from coordq.errors import NotFound
 from coordq.work.jobs import bills, calls
 from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs.cost import Bill, CostField, check_fields
-from coordq.work.jobs.erase.model import EraseReport, Owner
+from coordq.work.jobs.erase.model import DataOwner, EraseReport
 from coordq.work.jobs.members import read_status
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import arguments, operations
@@ -125,7 +125,9 @@ class AsyncJob:
         """
         with features.loading:
             from coordq.work.jobs.erase.erasure import AsyncErasure
-        return await AsyncErasure(self._client, Owner(job=self.id)).run(timeout, dry_run=dry_run)
+        return await AsyncErasure(self._client, DataOwner(job=self.id)).run(
+            timeout, dry_run=dry_run
+        )
 
     def __repr__(self) -> str:
         return f"AsyncJob({self.id!r})"

@@ -21,7 +21,7 @@ _LOG_LINE: Final = re.compile(r"(\t(\w+)\t[\d-]+\t\r(?:dead|dropped) \S+ \S* )[^
 """Matches a line of the delivery log that ends with a reason."""
 
 
-class _Entry(NamedTuple):
+class _StoredMessage(NamedTuple):
     shard: int
     key: str
     id: str
@@ -35,9 +35,9 @@ class BusEraser(Eraser):
     def find(self) -> None:
         """Reads all streams of the bus."""
         erasure = self.erasure
-        self._messages: list[_Entry] = []
-        self._dead: list[_Entry] = []
-        self._traces: list[_Entry] = []
+        self._messages: list[_StoredMessage] = []
+        self._dead: list[_StoredMessage] = []
+        self._traces: list[_StoredMessage] = []
         self._sessions: list[tuple[int, str]] = []
         for shard, key in erasure.keys(_STREAM):
             if not key.startswith(_TRANSCRIPT):
@@ -50,14 +50,14 @@ class BusEraser(Eraser):
         for shard, key in erasure.keys("bus:replies:"):
             for entry_id, fields in erasure.entries(shard, key):
                 if fields.get(REPLY_FIELD.REQUEST) in erasure.ids:
-                    self._traces.append(_Entry(shard, key, entry_id))
+                    self._traces.append(_StoredMessage(shard, key, entry_id))
         self._log_pages = [self._find_in_log(shard) for shard in range(self.engine.shards)]
         erasure.note("messages", self._messages + self._dead)
         erasure.note("sessions", self._sessions)
         erasure.note("traces", self._traces)
         erasure.note("traces", (pages[0].args for pages in self._log_pages if pages))
 
-    def _find_in(self, shard: int, key: str) -> tuple[list[_Entry], bool]:
+    def _find_in(self, shard: int, key: str) -> tuple[list[_StoredMessage], bool]:
         """Returns the owner's messages in a stream, and whether others have messages there too."""
         found = []
         is_shared = False
@@ -67,7 +67,7 @@ class BusEraser(Eraser):
             if self.owner.has(header.get("e"), job_id):
                 job_id = "" if job_id in self.erasure.shared_flows else job_id
                 self.erasure.ids |= {str(header.get("i")), job_id} - {""}
-                found.append(_Entry(shard, key, entry_id, job_id, "z" in header))
+                found.append(_StoredMessage(shard, key, entry_id, job_id, "z" in header))
             elif "/" not in str(header.get("i")):  # The IDs of a session's own notices have one.
                 is_shared = True
         return found, is_shared
@@ -133,7 +133,7 @@ def _header_of(fields: Mapping[str, str]) -> dict[str, Any]:
     return parse_object((text or next(iter(fields.values()))).partition("\n")[0])
 
 
-def _erase_message(message: _Entry, action: str) -> Call[bool]:
+def _erase_message(message: _StoredMessage, action: str) -> Call[bool]:
     args = (message.key.removeprefix(_STREAM), message.id, action)
     return Call("bus/erase_message", message.shard, args, bool)
 

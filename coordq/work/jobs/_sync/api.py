@@ -21,7 +21,7 @@ from coordq.work.jobs import keys as job_keys
 from coordq.work.jobs._sync import bills
 from coordq.work.jobs._sync.members import read_status
 from coordq.work.jobs.cost import Bill, CostField, check_fields
-from coordq.work.jobs.erase.model import EraseReport, Owner
+from coordq.work.jobs.erase.model import DataOwner, EraseReport
 from coordq.work.jobs.model import JobStatus
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
@@ -126,7 +126,7 @@ class Job:
         """
         with features.loading:
             from coordq.work.jobs.erase._sync.erasure import Erasure
-        return Erasure(self._client, Owner(job=self.id)).run(timeout, dry_run=dry_run)
+        return Erasure(self._client, DataOwner(job=self.id)).run(timeout, dry_run=dry_run)
 
     def __repr__(self) -> str:
         return f"Job({self.id!r})"

@@ -26,7 +26,7 @@ from coordq.engine.call import SMALL_PAGE, as_dict
 from coordq.engine.scan import scan_pages, scan_pairs
 from coordq.errors import InvalidInput
 from coordq.work.jobs import calls
-from coordq.work.jobs.erase.model import REASON, EraseReport, Owner
+from coordq.work.jobs.erase.model import REASON, DataOwner, EraseReport
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.origin import job_of
 from coordq.work.tasks.shards.api import flush_outboxes
@@ -72,7 +72,7 @@ class AsyncEraser(ABC):
 class AsyncErasure:
     """Runs the erasers of all features, and holds what they share."""
 
-    def __init__(self, client: AsyncClient, owner: Owner) -> None:
+    def __init__(self, client: AsyncClient, owner: DataOwner) -> None:
         self.client = client
         self.owner = owner
         self.ids = {owner.job} - {""}

@@ -20,7 +20,7 @@ OUT_OF_REACH: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
+class DataOwner:
     """The tenant or the job whose data is erased. The other field is ""."""
 
     tenant: str = ""

@@ -97,8 +97,8 @@ class AsyncTenantsAPI(AsyncAPIBase):
         """
         with features.loading:
             from coordq.work.jobs.erase.erasure import AsyncErasure
-            from coordq.work.jobs.erase.model import Owner
-        owner = Owner(tenant=check_name("tenant", name))
+            from coordq.work.jobs.erase.model import DataOwner
+        owner = DataOwner(tenant=check_name("tenant", name))
         return await AsyncErasure(self._client, owner).run(timeout, dry_run=dry_run)
 
 

@@ -25,7 +25,7 @@ from coordq.engine.call import SMALL_PAGE, as_dict
 from coordq.engine.sync_concurrency import sleep
 from coordq.errors import InvalidInput
 from coordq.work.jobs import calls
-from coordq.work.jobs.erase.model import REASON, EraseReport, Owner
+from coordq.work.jobs.erase.model import REASON, DataOwner, EraseReport
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.origin import job_of
 from coordq.work.tasks.shards._sync.api import flush_outboxes
@@ -71,7 +71,7 @@ class Eraser(ABC):
 class Erasure:
     """Runs the erasers of all features, and holds what they share."""
 
-    def __init__(self, client: Client, owner: Owner) -> None:
+    def __init__(self, client: Client, owner: DataOwner) -> None:
         self.client = client
         self.owner = owner
         self.ids = {owner.job} - {""}

@@ -94,8 +94,8 @@ class TenantsAPI(APIBase):
         """
         with features.loading:
             from coordq.work.jobs.erase._sync.erasure import Erasure
-            from coordq.work.jobs.erase.model import Owner
-        owner = Owner(tenant=check_name("tenant", name))
+            from coordq.work.jobs.erase.model import DataOwner
+        owner = DataOwner(tenant=check_name("tenant", name))
         return Erasure(self._client, owner).run(timeout, dry_run=dry_run)
 
 
