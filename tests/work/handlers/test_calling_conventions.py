@@ -197,7 +197,7 @@ def test_a_listener_with_only_kwargs_gets_the_fields_of_the_message() -> None:
 
 @pytest.mark.parametrize(
     ("options", "patterns", "problem"),
-    [({"ordered": True}, None, "need a pattern"), ({}, [7], "listener 'double'")],
+    [({"fanout": True}, None, "need a pattern"), ({}, [7], "listener 'double'")],
 )
 def test_a_listener_that_cannot_subscribe_is_refused(
     options: dict[str, Any], patterns: Any, problem: str
