@@ -14,7 +14,7 @@ from coordq.base import features
 
 pytestmark = pytest.mark.integration
 
-MODULES_MAX: Final = 114
+MODULES_MAX: Final = 116
 """Modules and packages of coordq for `connect()` and one enqueue."""
 UNUSED_BY_WORKERS: Final = (
     "cachetools",

@@ -4,16 +4,14 @@ limits/lib/update_budget: changes and reads the budget of a task and its descend
 --- @import now from lib/clock
 --- @import budget_field, raise_total, set_budget_field from limits/lib/budget
 --- @import raise_run_total from limits/lib/run_totals
+--- @import write_expiring_record from tasks/lib/expiring_record
 --- @import format_record, load_record, option from tasks/lib/record
---- @import on_task_keys from tasks/lib/task_keys
 
 -- Keeps a task's record, and so its budget, for at least `ms`; see tasks/lib/expiring_record.
 local function keep_budget(task, ms)
   set_budget_field(task, 'kept_until', now + ms)
   local left_ms = redis.call('PTTL', KEYS[1] .. 't:' .. task.id)
-  if left_ms < 0 or left_ms >= ms then return end
-  redis.call('PEXPIRE', KEYS[1] .. 't:' .. task.id, string.format('%d', ms))
-  on_task_keys(task.id, 'PEXPIRE', string.format('%d', ms))
+  if left_ms >= 0 and left_ms < ms then write_expiring_record(task, format_record(task), ms) end
 end
 
 -- Charges a run's spending to a task's budget; see limits/update_budget for the arguments and the
