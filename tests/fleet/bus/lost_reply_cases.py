@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls import consumer_group as groups
@@ -15,6 +16,7 @@ from coordq.fleet.bus.calls.receive import ack_and_receive, settle_all
 from coordq.fleet.bus.calls.receive import extend_visibility as hold
 from coordq.fleet.bus.dead_letters import calls as bus_dead_letters
 from coordq.fleet.bus.model import Message, encode_message
+from coordq.work.tasks.origin import Origin
 from tests.fleet.bus.bus_shard import BusShard, group_of, nonce
 from tests.lua_keys import lua_key
 
@@ -327,3 +329,44 @@ def reply_to_request(bus: BusShard) -> tuple[Call[Any], Check]:
         assert bus.execute("XLEN", keys.replies(bus.root, "me")) == 1
 
     return reply(request, {"a": 1}, sender="ada", nonce=nonce()), check
+
+
+@case
+def erase_message(bus: BusShard) -> tuple[Call[Any], Check]:
+    """One message is gone for the group that held it and for the group that had yet to read it."""
+    bus.new_group("holds", "t.*")
+    bus.new_group("waits", "t.*")
+    bus.publish("t.x", 1, 2)
+    (held,) = bus.receive("holds", want=1).entries
+
+    def check(_: Any) -> None:
+        assert bus.count_messages("t.x") == 1
+        assert bus.receive_bodies("holds") == bus.receive_bodies("waits") == [2]
+
+    return Call("bus/erase_message", bus.shard, (held.place, held.entry_id, "take"), bool), check
+
+
+@case
+def rewrite_delivery_log(bus: BusShard) -> tuple[Call[Any], Check]:
+    """An older page is replaced by one page."""
+    key = f"{bus.root}bus:delivery-log:older"
+    entry_id = bus.execute("XADD", key, "*", "lines", "old")
+
+    def check(_: Any) -> None:
+        assert [page for _, page in bus.execute("XRANGE", key, "-", "+")] == [[b"lines", b"new"]]
+
+    return Call("bus/rewrite_delivery_log", bus.shard, (entry_id, "old", "new"), bool), check
+
+
+@case
+def get_job_activity(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The job is busy with its message, which is still delivered."""
+    job_id = new_id(bus.shard)
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, origin=Origin(job=job_id))
+
+    def check(activity: Any) -> None:
+        assert activity[:2] == [1, 1]
+        assert bus.receive_bodies("g") == [1]
+
+    return Call("bus/get_job_activity", bus.shard, (job_id,), list), check

@@ -155,3 +155,15 @@ def watch_session(bus: BusShard) -> tuple[Call[Any], Check]:
         bus.run(talk.close(session_id, "done"))
 
     return talk.watch(session_id, task_id), check
+
+
+@case
+def erase_session(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The session is closed once, and its transcript stays until it is deleted."""
+    session_id = open_session(bus)
+
+    def check(_: Any) -> None:
+        assert turns(bus, session_id) == [{"why": "erased"}]
+        assert bus.execute("HGET", f"{bus.root}counters", "sessions") == b"0"
+
+    return Call("sessions/erase", bus.shard, (session_id, "close"), bool), check
