@@ -176,8 +176,8 @@ BUGS: Final = {
     ),
     "concurrent-turns": PlantedBug(
         "lua/bus/lib/read_unread.lua",
-        "    if pending.err or pending[1] > 0 then\n",
-        "    if pending.err or pending[1] > 0 and not in_session then\n",
+        "    if is_held_up(key, group) then\n",
+        "    if is_held_up(key, group) and not in_session then\n",
         frozenset({"session"}),
     ),
     "short-visibility": PlantedBug(
@@ -329,6 +329,44 @@ BUGS: Final = {
         "return math.max(0, total - before)",
         "return total",
         frozenset({"budget"}),
+    ),
+    "delivery-leaves-its-job": PlantedBug(
+        "coordq/fleet/bus/listeners/durable.py",
+        ".caused_by(origin)",
+        ".caused_by(origin.without_job())",
+        frozenset({"job-member"}),
+    ),
+    "listener-drops-budgets": PlantedBug(
+        "coordq/work/tasks/origin.py",
+        "budgets=claim.spec.budget_owners(claim.id),",
+        "budgets=() if claim.message else claim.spec.budget_owners(claim.id),",
+        frozenset({"job-budget"}),
+    ),
+    "listener-outlives-cancel": PlantedBug(
+        "coordq/fleet/bus/listeners/message_consumer.py",
+        'self._executor.cancel(claim.key, "cancelled")',
+        "pass",
+        frozenset({"job-cancel"}),
+    ),
+    "bill-adds-running-totals": PlantedBug(
+        "lua/jobs/lib/bills.lua",
+        "cost = cost, tokens = tokens",
+        "cost = total[2], tokens = tokens",
+        frozenset({"job-bill"}),
+    ),
+    "job-log-misses-chunks": PlantedBug(
+        "lua/tasks/emit.lua",
+        "if job ~= '' then log_output(",
+        "if job ~= '' and last % 4 > 0 then log_output(",
+        frozenset({"job-stream"}),
+    ),
+    "second-task-for-delivery": PlantedBug(
+        "coordq/fleet/bus/listeners/durable.py",
+        "result = await operations.enqueue(self._engine, request)",
+        "result = await operations.enqueue(self._engine, request)\n"
+        "        second = request._replace(id=result.id[:-3] + '000')\n"
+        "        await operations.enqueue(self._engine, second)",
+        frozenset({"job-delivery"}),
     ),
     "plan-drops-delta": PlantedBug(
         "lua/plans/exchange.lua",

@@ -20,6 +20,7 @@ from chaos.history.bus_history import ListenerRun
 from chaos.history.history import FLOW_TASK, History, TaskRun
 from chaos.history.saga_history import Saga
 from chaos.history.state_history import StateHistory
+from chaos.history.team_history import Team
 from chaos.settings import ChaosSettings
 
 SHOWN_MAX: Final = 20
@@ -172,6 +173,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "votes in sessions": len(history.orders.votes),
         **_saga_figures(list(history.sagas.values())),
         **_agent_run_figures(list(history.agent_runs.values())),
+        **_team_figures(list(history.teams.values())),
         "waited for limits": kinds["waiting-for-limit"],
         "calls in limited steps": len(history.limited_calls),
         "chances to overtake in an ordered key": count_chances_to_overtake(history),
@@ -258,6 +260,19 @@ def _agent_run_figures(runs: Sequence[AgentRun]) -> dict[str, int]:
         "agent runs: chunks read": items["chunk"],
         "agent runs: drops read": items["drop"],
         "agent runs: budgets raised": sum(len({cap for _, cap in run.caps}) > 1 for run in runs),
+    }
+
+
+def _team_figures(teams: Sequence[Team]) -> dict[str, int]:
+    calls = [call for team in teams for call in team.calls]
+    return {
+        "teams": len(teams),
+        "teams: read to their end": sum(bool(team.read_ms) and not team.refusal for team in teams),
+        "teams: stopped by their budget": sum(len(team.calls) >= team.budget for team in teams),
+        "teams: cancelled": sum(team.cancelled_ms is not None for team in teams),
+        "teams: paid calls": len(calls),
+        "teams: calls billed": round(sum(sum(team.bill.values()) for team in teams)),
+        "teams: calls of durable listeners": sum(call.turn.is_durable for call in calls),
     }
 
 

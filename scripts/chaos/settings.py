@@ -57,6 +57,8 @@ class ChaosSettings:
     """Messages and turns of sessions for each of `tasks`."""
     state: bool = True
     """Whether the producers also edit a shared plan and use the memory."""
+    teams: bool = True
+    """Whether the producers also start jobs of several agents, see `has_teams`."""
     supervisors: int = 2
     producers: int = 2
     duration_s: float = 0.0
@@ -118,6 +120,11 @@ class ChaosSettings:
     def is_durable(self) -> bool:
         """Whether calls wait for the replicas."""
         return self.has_replicas and self.durability != "off"
+
+    @property
+    def has_teams(self) -> bool:
+        """Whether there are teams. Their rules do not allow for lost writes."""
+        return self.teams and self.durability != "off"
 
     @property
     def visibility_s(self) -> float:

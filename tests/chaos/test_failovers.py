@@ -27,6 +27,7 @@ SETTINGS = ChaosSettings(
     children=1,
     supervisors=1,
     messages=0.5,
+    teams=False,
 )
 """One failover of each kind, so close together that nearly every run lives through one."""
 PLANTED = (

@@ -34,6 +34,7 @@ SETTINGS: dict[str, Any] = {
     "lease_s": 1.0,
     "messages": 0.5,
     "state": False,
+    "teams": False,
     "only": FAULTS,
 }
 WITH_STATE = {"state": True, "producers": 2, "tasks": 50, "workers": 1, "faults": 0}
@@ -49,6 +50,8 @@ OF_AGENT_RUNS = (
     "failed-step-keeps-its-words",
     "spending-counts-twice",
 )
+WITH_TEAMS = {"teams": True, "tasks": 50, "faults": 0, "messages": 0, "duration_s": 10}
+OF_JOBS = [name for name, bug in BUGS.items() if min(bug.rules).startswith("job-")]
 WITH_BATCHES: dict[str, Any] = {"seed": 45, "duration_s": 15, "faults": 0, "messages": 0}
 OF_STEP_LIMITS = ("step-takes-no-permit", "step-takes-no-start", "bucket-refills-too-fast")
 OF_PAUSES = ("silence-cancels", "no-grace-for-claims", "no-grace-for-messages")
@@ -73,6 +76,7 @@ SETTINGS_OF: dict[str, dict[str, Any]] = {
     },
     "killed-step-keeps-its-permit": WITH_BATCHES | {"only": ["kill-child"], "faults": 8},
     **dict.fromkeys(OF_STEP_LIMITS, WITH_BATCHES),
+    **dict.fromkeys(OF_JOBS, WITH_TEAMS),
     "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
     **{bug: WITH_STATE for bug in BUGS if bug.startswith(("plan-", "memory-"))},
     **{bug: {"seed": 16, "faults": 0} for bug in OF_AGENT_RUNS},
@@ -210,6 +214,17 @@ def test_a_worker_that_comes_back_late_keeps_its_claims(tmp_path: Path) -> None:
     subprocess.run(command, env=environment(), check=True, timeout=RUN_MAX_S)
 
     assert report_in(tmp_path / "run")["violations"] == []
+
+
+def test_the_same_teams_without_a_bug_are_clean(tmp_path: Path) -> None:
+    """The other runs have no teams, whose load would change what their seeds lead to."""
+    settings = json.dumps(SETTINGS | WITH_TEAMS)
+    command = [sys.executable, "-c", _RUN, str(tmp_path / "run"), settings]
+    subprocess.run(command, env=environment(), check=True, timeout=RUN_MAX_S)
+
+    report = report_in(tmp_path / "run")
+    assert report["violations"] == []
+    assert report["figures"]["teams: calls billed"] == report["figures"]["teams: paid calls"] > 0
 
 
 @pytest.mark.parametrize("bug", BUGS)

@@ -53,6 +53,8 @@ def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     assert figures["votes in sessions"] > 0
     for name in ("read to their end", "approvals", "drops read", "budgets raised"):
         assert figures[f"agent runs: {name}"] > 0, name
+    for name in ("read to their end", "stopped by their budget", "cancelled", "calls billed"):
+        assert figures[f"teams: {name}"] > 0, name
     assert figures["waited for limits"] > 0
     assert figures["messages acknowledged"] > 0
     assert figures["turns acknowledged"] > 0

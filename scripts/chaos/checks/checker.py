@@ -30,6 +30,12 @@
 | `approval` | a request takes one answer, which goes to the one call that made the request |
 | `output` | a reader that reconnects has, after the drops, exactly the text of the stored steps |
 | `budget` | spending is booked once, at the latest with its step; no step begins at the cap |
+| `job-member` | every task and listener of a job sees the job's ID and tenant |
+| `job-budget` | a job stops at its budget, within one call for each speaker |
+| `job-cancel` | only clean-up is paid for two seconds after a job's cancel, and all its tasks end |
+| `job-bill` | a job's bill has each paid call once, unless a fault cut off its report |
+| `job-stream` | a job's stream ends, and has each stored chunk once, after those that led to it |
+| `job-delivery` | a message to a durable listener becomes one task, whose stored steps run once |
 | `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `blame` | a task that kills its whole worker makes no other task a dead letter |
 | `repeated` | no run of a task or listener is interrupted or repeated without a cause |
@@ -90,6 +96,7 @@ from chaos.checks.end_hooks import check_end_hooks
 from chaos.checks.failures import check_failures
 from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, lost_starts
 from chaos.checks.group_counters import check_group_counters
+from chaos.checks.jobs import check_jobs
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
 from chaos.checks.memory import check_memory
@@ -106,6 +113,7 @@ from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
 from chaos.history.lost_writes import FailoverLosses
 from chaos.workload.tasks import MADE_BY_HANDLERS
+from chaos.workload.teams import DELIVERY_TASK
 from coordq.base.ids import child_id
 from coordq.engine.codes import DUE, END_NOTICE
 
@@ -203,12 +211,13 @@ def _is_expiry(member: str, history: History, timelines: dict[str, TaskTimeline]
     """Whether a due moment is that at which an ended task releases what it has spawned.
 
     A cancelled task keeps its children for a retry. A succeeded one keeps them for a rewind, if it
-    has steps and a child on another shard, which only agent runs have.
+    has steps and a child or message on another shard, which only agent runs and teams have.
     """
     task_id = member[1:]
-    ended = timelines.get(task_id, TaskTimeline()).ended
-    may_be_rewound = ended == "succeeded" and task_id in history.agent_runs
-    return member[0] == "s" and (ended == "cancelled" or may_be_rewound)
+    timeline = timelines.get(task_id, TaskTimeline())
+    is_in_team = task_id in history.teams or timeline.name == DELIVERY_TASK
+    may_be_rewound = timeline.ended == "succeeded" and (is_in_team or task_id in history.agent_runs)
+    return member[0] == "s" and (timeline.ended == "cancelled" or may_be_rewound)
 
 
 def _premature_success(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -353,6 +362,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_answers,
     check_agent_runs,
     check_sagas,
+    check_jobs,
     check_limits,
     check_step_limits,
     check_ordered_keys,

@@ -18,6 +18,7 @@ from chaos.history.history import History
 from chaos.history.lost_writes import LostWrite
 from chaos.workload.listeners import PARTICIPANTS, groups_for
 from chaos.workload.polls import POLL_MAILBOXES
+from chaos.workload.teams import TEAM_GROUPS
 
 
 def check_group_counters(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -27,7 +28,7 @@ def check_group_counters(history: History, _: dict[str, TaskTimeline]) -> Iterat
     last_attempts = _last_attempts(history)
     for group, figures in history.final_state.bus.counters.items():
         ended = figures["handled"] + figures["dead"]
-        if ended != expected[group] and group not in POLL_MAILBOXES:
+        if ended != expected[group] and group not in {*POLL_MAILBOXES, *TEAM_GROUPS.values()}:
             evidence = (
                 f"{expected[group]} messages were for it, and {ended} have ended: "
                 + ", ".join(f"{name} {amount}" for name, amount in figures.items())

@@ -26,6 +26,7 @@ from chaos.history.history import History
 from chaos.history.lost_writes import LostWrite
 from chaos.workload.listeners import FANOUT, IN_THREADS, ORDERED, groups_for
 from chaos.workload.polls import POLL_MAILBOXES
+from chaos.workload.teams import TEAM_GROUPS
 from coordq.base.ids import created_ms
 
 CALLS_TO_REDIS: Final = 3
@@ -77,6 +78,10 @@ def _dead_letters(
     history: History, runs: dict[tuple[str, str], list[ListenerRun]]
 ) -> Iterator[Violation]:
     for (group, message_id), reason in history.final_state.bus.dead_letters.items():
+        if group in TEAM_GROUPS.values():  # see `jobs`
+            if not reason.startswith(("budget-exceeded", CRASHED)):
+                yield Violation("message", message_id, f"{group} has given it up: {reason}")
+            continue
         if group in POLL_MAILBOXES:  # their runs are not recorded, and fail only with their worker
             if not (reason.startswith(CRASHED) and _has_crash(history, group, message_id)):
                 yield Violation("answer", message_id, f"{group} has given it up: {reason}")

@@ -47,13 +47,13 @@ def check_repeats(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viol
     """Checks the runs of tasks and listeners. It needs to know the faults."""
     if history.faults is None:
         return
-    faults = _Faults(history)
+    faults = Faults(history)
     for run, claim, end in _interrupted_runs(history):
         yield from _check_interruption(history, faults, run, claim, end)
     yield from _repeated_listeners(history, faults)
 
 
-class _Faults:
+class Faults:
     """Finds the faults that a process has met. Times are on Redis's clock."""
 
     def __init__(self, history: History) -> None:
@@ -119,7 +119,7 @@ def _interrupted_runs(history: History) -> Iterator[tuple[TaskRun, Event, Event]
 
 
 def _check_interruption(
-    history: History, faults: _Faults, run: TaskRun, claim: Event, end: Event
+    history: History, faults: Faults, run: TaskRun, claim: Event, end: Event
 ) -> Iterator[Violation]:
     is_alone = any(map(runs_alone, history.limits.get(run.id, ())))
     timeout_ms = round(history.lease_s * 1000)
@@ -142,7 +142,7 @@ def _check_interruption(
         yield Violation("not-alone", run.id, evidence)
 
 
-def _repeated_listeners(history: History, faults: _Faults) -> Iterator[Violation]:
+def _repeated_listeners(history: History, faults: Faults) -> Iterator[Violation]:
     timeout_ms = round(history.visibility_s * 1000)
     for (group, message_id), runs in runs_of(history.bus).items():
         if group.startswith(PRODUCER_MAILBOX):  # no worker keeps these messages

@@ -17,6 +17,7 @@ from chaos.history.lost_writes import FailoverLosses
 from chaos.history.order_history import OrderHistory
 from chaos.history.saga_history import Saga, read_saga_line
 from chaos.history.state_history import StateHistory
+from chaos.history.team_history import Team, read_team_line
 from coordq.base.terminal import CONTINUATION
 from coordq.work.tasks.events.model import Event
 
@@ -138,6 +139,8 @@ class History:
     sagas: dict[str, Saga] = field(default_factory=dict)
     agent_runs: dict[str, AgentRun] = field(default_factory=dict)
     """By the id of the task that has the budget."""
+    teams: dict[str, Team] = field(default_factory=dict)
+    """By the ID of their job."""
     state: StateHistory = field(default_factory=StateHistory)
     events: dict[int, list[Event]] = field(default_factory=dict)
     """By shard, in the order of the stream, without those that failovers lost."""
@@ -174,6 +177,9 @@ def read_history(folder: Path) -> History:
     history = History(reported_ends=set())
     _read_producers(history, all_lines(folder, "producer-*.journal"))
     _read_runs(history, all_lines(folder, "run-*.journal"))
+    for line in all_lines(folder, "team-*.journal"):
+        read_team_line(history.teams, line)
+    history.attempted |= dict.fromkeys(history.teams, "-")
     history.state.read(all_lines(folder, "state-*.journal"))
     for path in sorted([*folder.glob("worker-*.log"), *folder.glob("supervisor-*.log")]):
         history.tracebacks += [(path.stem, error) for error in _tracebacks(path)]
@@ -255,13 +261,21 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:
             case ["limited-call", task_id, fence, limiters, *numbers]:
                 call = LimitedCall(task_id, int(fence), limiters.split(","), *map(int, numbers))
                 history.limited_calls.append(call)
-            case [kind, *_] if kind in KINDS:
-                read_agent_run_line(history.agent_runs, line)
-            case "saga-attempt" | "saga-outcome", *_:
-                read_saga_line(history.sagas, line)
             case _:
-                history.orders.read(line)
-                history.bus.read(line)
+                _read_workload_line(history, line)
+
+
+def _read_workload_line(history: History, line: list[str]) -> None:
+    kind = line[0]
+    if kind in KINDS:
+        read_agent_run_line(history.agent_runs, line)
+    elif kind.startswith("team-"):
+        read_team_line(history.teams, line)
+    elif kind.startswith("saga-"):
+        read_saga_line(history.sagas, line)
+    else:
+        history.orders.read(line)
+        history.bus.read(line)
 
 
 def _run_of(history: History, task_id: str, fence: int) -> TaskRun:

@@ -45,6 +45,15 @@ A handler of `sagas`
     saga-outcome <id> <ms> <step> <status> <fence> <attempt> <position>
 A handler of `limited_steps`
     limited-call <id> <fence> <limits> <units> <asked ms> <began ms> <ms>
+A member of `teams`; each line has <job> <ms> after its kind
+    team-member <speaker> <turn> <id> <job that it sees> <tenant that it sees>
+    team-call <speaker> <turn> <call> <call that led to it> <fence> <pid>
+    team-stored <call>
+    team-sent <speaker> <turn>
+A producer's thread of `team_users`, likewise
+    team-planned <kind> <tenant> <budget>
+    team-enqueued, team-cancelled
+    team-reviewed <began ms> <error of the stream> <items, JSON> <bill, JSON>
 The hook `on_end`
     end-reported <id> <version> <state>
 A listener

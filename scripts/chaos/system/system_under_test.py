@@ -55,7 +55,7 @@ _AGENT: Final = """
 from pathlib import Path
 from chaos.workload.application import make_agents
 
-globals().update(make_agents(Path(__file__).parents[1], {version}, {visibility_s}))
+globals().update(make_agents(Path(__file__).parents[1], {version}, {visibility_s}, teams={teams}))
 """
 ABSENT_TTL_S: Final = 86_400.0
 """Longer than any run: the registration of the absent agent must not expire."""
@@ -236,7 +236,8 @@ class SystemUnderTest:
         path = self._agent_file(worker)
         shutil.rmtree(path.parent, ignore_errors=True)  # with the bytecode of the former version
         path.parent.mkdir()
-        path.write_text(_AGENT.format(version=version, visibility_s=self.settings.visibility_s))
+        options = {"visibility_s": self.settings.visibility_s, "teams": self.settings.has_teams}
+        path.write_text(_AGENT.format(version=version, **options))
 
     def _agent_file(self, worker: str) -> Path:
         return self.folder / f"code-of-{worker}" / "recorder.py"
@@ -296,6 +297,7 @@ class SystemUnderTest:
             flows=settings.flows,
             messages=settings.messages,
             state_round_s=settings.state_round_s,
+            teams=settings.has_teams,
         )
         return self._module("chaos.workload.producer", options.to_text())
 

@@ -17,12 +17,15 @@ from chaos.workload.listeners import catalog_agent, listening_agents, record_ret
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
 from chaos.workload.polls import add_polls, poll_agents
 from chaos.workload.sagas import add_sagas
+from chaos.workload.teams import team_agent
 from chaos.workload.witnesses import add_witnesses
 from coordq import Agent
 from coordq.work.handlers.context import Context
 
 
-def make_agents(folder: Path, version: int, visibility_s: float) -> dict[str, Agent]:
+def make_agents(
+    folder: Path, version: int, visibility_s: float, *, teams: bool
+) -> dict[str, Agent]:
     """Returns all agents by name; their handlers keep their journals in `folder`."""
     recorder = Recorder(folder)
     record_returned_messages(recorder)
@@ -39,7 +42,9 @@ def make_agents(folder: Path, version: int, visibility_s: float) -> dict[str, Ag
     add_witnesses(agent, recorder)
     _add_price(agent, recorder, version)
     catalog = catalog_agent(recorder, version, visibility_s)
-    others = *listening_agents(recorder, visibility_s), catalog, *poll_agents(recorder)
+    others = [*listening_agents(recorder, visibility_s), catalog, *poll_agents(recorder)]
+    if teams:
+        others.append(team_agent(recorder, visibility_s))
     return {member.name: member for member in (agent, tracked_agent(recorder), *others)}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections import Counter
 from functools import partial
@@ -26,6 +27,7 @@ from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
 from chaos.workload.shared_state import FAULTS_ENDED, SharedStateThread
 from chaos.workload.tasks import PlannedTask, is_ordered, planned_tasks
+from chaos.workload.team_users import start_team_users
 from coordq import Client
 from coordq.base import clock
 from coordq.errors import CoordqError, InvalidInput
@@ -75,6 +77,8 @@ class Producer:
         shared_state = SharedStateThread(options)
         if options.state_round_s:
             shared_state.start()
+        load_ended = threading.Event()
+        team_users = start_team_users(options, load_ended) if options.teams else None
         with self._connect() as client:
             while (left := self._count_left()) > 0:
                 self._keep_up(client)
@@ -83,10 +87,13 @@ class Producer:
                 if amount > 0:
                     self._enqueue(client, list(islice(self._tasks, amount)))
                 time.sleep(TICK_S)
+            load_ended.set()
             self._keep_up(client)
             self._messages.finish(client)
         if options.state_round_s:
             shared_state.join()
+        if team_users:
+            team_users.join()
 
     def _count_left(self) -> int:
         """Nobody knows beforehand how long failovers take, and the last one needs load too."""

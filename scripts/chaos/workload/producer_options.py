@@ -29,6 +29,8 @@ class ProducerOptions:
     """Messages and turns of sessions for each task."""
     state_round_s: float = 0.0
     """The time between two rounds of work on the plan and the memory; 0 for none."""
+    teams: bool = False
+    """Whether it starts and follows the jobs of `teams`."""
 
     def to_text(self) -> str:
         """The options as one argument of a command."""

@@ -22,13 +22,13 @@ WITNESSES: Final = tuple(f"{how}_witness" for how in ("plain", "thread", "step",
 """Names of the tasks that run across a long pause, see `witnesses`."""
 MADE_BY_HANDLERS: Final = frozenset(
     {"charge", "approver", "canceller", "grandchild", "unreliable", "operator"}
-    | {"assistant", "reviewer", "hog", "neighbour"}
+    | {"assistant", "reviewer", "hog", "neighbour", "teammate", "team.answer"}
 )
-"""Names of the tasks that `orders`, `agent_runs` and the fault `kill-container` make."""
+"""Names of the tasks that `orders`, `agent_runs`, `teams` and the fault `kill-container` make."""
 TRACKED: Final = frozenset({"sleep", "flaky", "failing", "snoozer", "part", "join", "spawner"})
 """Names of the tasks whose agent has an `on_end` hook."""
 MUST_NOT_FAIL: Final = frozenset(
-    {"order", "approver", "operator", "poll", "price", "reviewer", "batch", *WITNESSES}
+    {"order", "approver", "operator", "poll", "price", "reviewer", "batch", "team_lead", *WITNESSES}
 )
 """Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
