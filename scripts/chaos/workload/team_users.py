@@ -40,7 +40,7 @@ BILL_AFTER_S: Final = 2.5
 
 
 def start_team_users(options: ProducerOptions, load_ended: threading.Event) -> threading.Thread:
-    """Returns a thread that starts jobs until the other load has ended, and waits for their users."""
+    """Returns a thread that starts jobs until the other load ends, and waits for their users."""
     return _start_thread(_start_jobs, options, load_ended)
 
 
