@@ -1034,8 +1034,6 @@ class CONSUMER:
 
     NOBODY: Final = "-"
     """The name of a dummy consumer. It owns returned messages until they are redelivered."""
-    ASIDE: Final = "--"
-    """Like NOBODY, but its messages do not hold up the later messages of an ordered group."""
 
 
 class ENTRY_FIELD:
@@ -1145,8 +1143,6 @@ class SETTLEMENT:
     """The message is discarded, and does not become a dead letter."""
     AWAIT_TASK: Final = "t"
     """The consumer returns the message, which is redelivered when its task has ended."""
-    AWAIT_TASK_ASIDE: Final = "u"
-    """Like AWAIT_TASK, but an ordered group continues with its next message."""
     TASK_FAILED: Final = "f"
     """Like DROP, but the message's session is told, as it is of a dead letter."""
     RUN_ALONE: Final = "s"

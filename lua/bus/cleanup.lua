@@ -140,8 +140,7 @@ local function remove_dead_consumers(group, stream)
     end
     local name = facts.name
     spend_work(2)
-    local is_dummy = name == CONSUMER.NOBODY or name == CONSUMER.ASIDE
-    if name and not is_dummy and not is_alive(name) then
+    if name and name ~= CONSUMER.NOBODY and not is_alive(name) then
       if tonumber(facts.pending) > 0 then
         for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
           spend_work(1)

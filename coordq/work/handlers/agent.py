@@ -338,7 +338,7 @@ class Agent:
         kind: str = "",
         group: str | None = None,
         fanout: bool = False,
-        ordered: bool | None = None,
+        ordered: bool = False,
         durable: bool = False,
         detached: bool = False,
         concurrency: int | None = None,
@@ -365,8 +365,7 @@ class Agent:
                 first listener whose pattern matches. By default each function has its own group.
             fanout: Whether each worker process gets all messages.
             ordered: Handle one message of each topic, or of the mailbox, at a time, in order,
-                across all workers. By default only a mailbox with a durable listener does so, and
-                does not wait for the answers to questions.
+                across all workers. A durable listener's message counts until its task has ended.
             durable: Run each message as a task named `<agent>.<function>`, which has steps, waits
                 and output. Its result is the reply. The agent's `task_defaults` apply to it.
             detached: Stay out of the sender's job, as an audit would. The listener keeps the

@@ -81,7 +81,7 @@ class Listener(Handler):
         kind: Any = "",
         group: Any = None,
         fanout: Any = False,
-        ordered: Any = None,
+        ordered: Any = False,
         durable: Any = False,
         detached: Any = False,
         concurrency: Any = None,
@@ -126,8 +126,7 @@ class Listener(Handler):
         self.durable = _check_flag("durable", durable)
         self.detached = _check_flag("detached", detached)
         """Whether the listener stays out of the jobs and budgets of its senders."""
-        is_ordered_by_default = durable and self.reads_mailbox
-        self.ordered = _check_flag("ordered", is_ordered_by_default if ordered is None else ordered)
+        self.ordered = _check_flag("ordered", ordered)
         self.task_name = f"{agent.name}.{self.function_name}{suffix}"
         self.task: Handler | None = None
         """The handler of a durable listener's tasks. `Agent.on` sets it."""

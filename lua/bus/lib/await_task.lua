@@ -8,7 +8,7 @@ message also becomes due from time to time, in case the task has been lost or ha
 The note of the message names the task; see bus/lib/listener_delivery.
 ]]
 --- @import now_text from lib/clock
---- @import add_markers, mark_unread from bus/lib/group
+--- @import add_markers from bus/lib/group
 --- @import read_note, write_note from bus/lib/listener_delivery
 --- @import find_holder from bus/lib/pending_entry
 --- @import send_to_shard from shards/lib/outbox
@@ -16,7 +16,7 @@ The note of the message names the task; see bus/lib/listener_delivery.
 local ENDED = '!'
 
 -- Takes an entry back from its consumer until `due`, or until the task `task_id` ends.
-local function await_task(group, stream, id, task_id, due, is_aside)
+local function await_task(group, stream, id, task_id, due)
   local member = stream .. ' ' .. id
   local note = read_note(group, member)
   -- The task may have ended since the consumer has looked at it.
@@ -24,20 +24,9 @@ local function await_task(group, stream, id, task_id, due, is_aside)
   -- Only the task runs the listener, so this message cannot have crashed a worker.
   note = { crashes = 0, state = SUSPICION.NONE, route = '', tried = '', task = task_id }
   write_note(group, member, note)
-  local holder = is_aside and CONSUMER.ASIDE or CONSUMER.NOBODY
-  redis.call(
-    'XCLAIM',
-    KEYS[1] .. 'bus:s:' .. stream,
-    group,
-    holder,
-    0,
-    id,
-    'RETRYCOUNT',
-    0,
-    'JUSTID'
-  )
+  local key = KEYS[1] .. 'bus:s:' .. stream
+  redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', 0, 'JUSTID')
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, due, member)
-  if is_aside then return mark_unread(group, stream, 1) end
   -- Another consumer has to learn when the message is due, in case this one stops.
   add_markers(group, 1)
 end

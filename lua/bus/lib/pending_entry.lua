@@ -7,7 +7,7 @@ local function find_holder(key, group, id)
   local pending = redis.pcall('XPENDING', key, group, id, id, 1)[1]
   if not pending then return nil end
   local _, holder, _, deliveries = unpack(pending)
-  return holder == CONSUMER.ASIDE and CONSUMER.NOBODY or holder, deliveries
+  return holder, deliveries
 end
 
 return { find_holder = find_holder }

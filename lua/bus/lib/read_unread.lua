@@ -48,14 +48,6 @@ local function next_turn(receiver, group, key)
   end
 end
 
--- Returns whether an entry that the group has not settled holds up the later ones.
-local function is_held_up(key, group)
-  local pending = redis.pcall('XPENDING', key, group)
-  if pending.err then return true end
-  local holders = pending[4] or {}
-  return #holders > 1 or (#holders == 1 and holders[1][1] ~= CONSUMER.ASIDE)
-end
-
 -- Delivers new messages of a stream.
 local function read_stream(receiver, group, settings, stream, amount)
   local key = KEYS[1] .. 'bus:s:' .. stream
@@ -64,7 +56,8 @@ local function read_stream(receiver, group, settings, stream, amount)
   spend_work(6)
   if settings.ordered or in_session then
     amount = 1 -- Deliver one entry at a time, and only if no earlier entry is pending.
-    if is_held_up(key, group) then
+    local pending = redis.pcall('XPENDING', key, group)
+    if pending.err or pending[1] > 0 then
       -- Stop reading this stream for now. It is marked as unread again when the pending entry is
       -- settled.
       redis.call('ZREM', unread_key, stream)

@@ -238,9 +238,7 @@ local function return_message(receiver, kind, group, stream, detail, id, attempt
   if string.find(SETTLEMENT.DROP .. SETTLEMENT.TASK_FAILED, kind, 1, true) then
     return drop_held(group, stream, id, reason, kind == SETTLEMENT.TASK_FAILED)
   end
-  if string.find(SETTLEMENT.AWAIT_TASK .. SETTLEMENT.AWAIT_TASK_ASIDE, kind, 1, true) then
-    return await_task(group, stream, id, reason, due, kind == SETTLEMENT.AWAIT_TASK_ASIDE)
-  end
+  if kind == SETTLEMENT.AWAIT_TASK then return await_task(group, stream, id, reason, due) end
   if kind == SETTLEMENT.RETURN or kind == SETTLEMENT.DEFER then
     if delay_ms == '0' then due = due_in_order(id) end
     redis.call('XCLAIM', key, group, CONSUMER.NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')

@@ -1,7 +1,7 @@
 """Hands the messages of durable listeners to tasks, and settles them when those tasks have ended.
 
 A message is delivered at least twice. The first delivery enqueues the task and returns the message
-to Redis, where it keeps its place (lua/bus/lib/await_task.lua). The delivery after the end of the
+to Redis, where it stays pending (lua/bus/lib/await_task.lua). The delivery after the end of the
 task sends the reply and acknowledges the message. Both can be repeated after a crash, because the
 task's ID is derived from the message.
 """
@@ -141,14 +141,14 @@ class DurableListeners:
             return DeliveryAction(SETTLEMENT.ACK)
         await is_withdrawn(self._engine, claim, result.id)  # If so, this cancels the task.
         if result.created:
-            return _await_task(claim, result.id)
+            return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, result.id)
         if task := await self._read(result.id):
             return await self._follow(task, claim)
         return await self._give_up(claim, result.id, "failed", "has been deleted")
 
     async def _follow(self, task: Task, claim: MessageClaim) -> DeliveryAction:
         if not task.state.ended:
-            return _await_task(claim, task.id)
+            return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, task.id)
         if task.state is not TaskState.SUCCEEDED:
             error = task.error or {}
             text = f"{error.get('type')}: {error.get('message')}"
@@ -223,15 +223,6 @@ def _stored_ms(claim: MessageClaim) -> int:
     if message.turn:  # The entry ID of a turn is its number, and a notice has no time.
         return message.sent_ms or created_ms(message.channel[1:])
     return int(claim.entry.received.entry_id.partition("-")[0])
-
-
-def _await_task(claim: MessageClaim, task_id: str) -> DeliveryAction:
-    # A question keeps its order by itself, because its sender waits. If it held up the mailbox,
-    # an agent could serve only one job at a time, and two agents could not ask each other.
-    is_strict = claim.message.turn or claim.listener.explicit_settings.get("ordered")
-    is_aside = claim.needs_reply and claim.listener.reads_mailbox and not is_strict
-    action = SETTLEMENT.AWAIT_TASK_ASIDE if is_aside else SETTLEMENT.AWAIT_TASK
-    return DeliveryAction(action, CHECK_MS, task_id)
 
 
 def _valid_body(claim: MessageClaim) -> bytes | None:

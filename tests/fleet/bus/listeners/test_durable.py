@@ -23,6 +23,7 @@ from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
 
 lead, clerk, shop = Agent("lead"), Agent("clerk"), Agent("shop")
+queue = Agent("queue")
 happened: list[Any] = []
 
 
@@ -31,6 +32,7 @@ class Order:
     due: datetime
 
 
+@queue.on(durable=True, ordered=True)
 @clerk.on(durable=True, max_attempts=1)
 async def file(ctx: Context, body: str) -> str:
     await ctx.step("begin", happened.append, f"begin {body}")
@@ -110,7 +112,7 @@ def client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
 
 @pytest.fixture
 def team(client: Client) -> Iterator[Client]:
-    with InProcessWorker(client, lead, clerk, shop):
+    with InProcessWorker(client, lead, clerk, shop, queue):
         yield client
 
 
@@ -142,11 +144,11 @@ def test_a_model_keeps_its_time_zone(team: Client) -> None:
     assert team.bus.ask("due.at", order) == "Europe/Oslo"
 
 
-def test_a_suspended_delivery_keeps_its_place_in_the_mailbox(team: Client) -> None:
-    team.bus.send("clerk", "slow", expires=60)
-    last = team.bus.send("clerk", "next")
+def test_a_suspended_delivery_keeps_its_place_in_an_ordered_mailbox(team: Client) -> None:
+    team.bus.send("queue", "slow", expires=60)
+    last = team.bus.send("queue", "next")
     task_id = asking_task(team)
-    assert team.bus.ask("clerk", "urgent", priority="critical") == "URGENT"
+    assert team.bus.ask("queue", "urgent", priority="critical") == "URGENT"
 
     team.tasks.approve(task_id)
 
@@ -156,20 +158,19 @@ def test_a_suspended_delivery_keeps_its_place_in_the_mailbox(team: Client) -> No
     ]
 
 
-def test_a_question_does_not_hold_up_the_mailbox(team: Client) -> None:
-    with pytest.raises(coordq.errors.WaitTimeout):
-        team.bus.ask("clerk", "slow", timeout=0.01, expires=60)
+def test_a_suspended_delivery_holds_up_no_other_by_default(team: Client) -> None:
+    team.bus.send("clerk", "slow")
     asking_task(team)
 
     assert team.bus.ask("clerk", "next") == "NEXT"
 
 
 def test_a_cancelled_delivery_frees_the_mailbox(team: Client) -> None:
-    first = team.bus.send("clerk", "slow")
+    first = team.bus.send("queue", "slow")
 
     team.tasks.cancel(asking_task(team))
 
-    assert team.bus.ask("clerk", "next") == "NEXT"
+    assert team.bus.ask("queue", "next") == "NEXT"
     (group,) = team.bus.delivery(first.id).groups
     assert (group.state, "was cancelled" in group.reason) == ("dropped", True)
 
@@ -267,17 +268,17 @@ def make_due(client: Client, group: str) -> None:
 
 
 def test_a_deploy_from_durable_to_plain_loses_no_message(client: Client) -> None:
-    with InProcessWorker(client, clerk):
-        client.bus.send("clerk", "slow")
+    with InProcessWorker(client, queue):
+        client.bus.send("queue", "slow")
         task_id = asking_task(client)
-    plain = Agent("clerk")
+    plain = Agent("queue")
 
     @plain.on(ordered=True)
     async def file(body: str) -> None:
         happened.append(f"plain {body}")
 
-    client.bus.send("clerk", "next")
-    make_due(client, "@clerk")
+    client.bus.send("queue", "next")
+    make_due(client, "@queue")
     with InProcessWorker(client, plain):
         wait_until(lambda: "plain next" in happened, what="both messages")
 
