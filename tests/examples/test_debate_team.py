@@ -12,6 +12,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -154,3 +155,57 @@ def test_the_jobs_of_two_tenants_survive_two_kills(
     assert Counter(provider.requests) - Counter(provider.unanswered) <= Counter(
         set(provider.requests)
     )
+
+
+def test_a_larger_budget_continues_the_debate(
+    provider: Provider, new_worker: NewWorker, client: Client, url: str
+) -> None:
+    new_worker(targets=(EXAMPLE,), processes=1)
+    handle = client.tasks.enqueue("debate", {"thesis": "buy"}, budget=3000)
+    with pytest.raises(TaskFailed, match=f"`coordq retry {handle.id} --budget UNITS`") as failure:
+        handle.result(timeout=120)
+    assert failure.value.error["type"] == "BudgetExceeded"
+
+    command = [sys.executable, "-m", "coordq", "retry", handle.id, "--budget", str(BUDGET)]
+    subprocess.check_output(command, env=os.environ | {"COORDQ_URL": url}, timeout=120)
+
+    assert handle.result(timeout=60) == "buy 8 AGREED"
+    assert [one.turn for one in provider.requests] == [*range(1, LAST_TURN + 1)]
+    assert client.jobs.get(handle.id).cost().cost == sum(provider.ledger("buy").values())
+
+
+PLAIN_SPEAKER = """
+from openai import AsyncOpenAI
+import coordq
+from coordq.integrations.any_agent import durable_models
+
+bull = coordq.Agent("bull")
+
+@bull.on(visibility_timeout=1)
+async def support(body: str):
+    async with AsyncOpenAI() as openai:
+        with durable_models(limits=["provider"]):
+            messages = [{"role": "user", "content": f"The last turn was: {body}"}]
+            answer = await openai.chat.completions.create(model="gpt-5", messages=messages)
+    return answer.choices[0].message.content
+"""
+
+
+@pytest.mark.long
+def test_a_kill_frees_the_permit_of_a_plain_listeners_call(
+    provider: Provider, new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    (file := tmp_path / "plain.py").write_text(PLAIN_SPEAKER)
+    client.limits.set("provider", concurrency=1)
+    provider.never_answers = {("cut", 1)}
+    worker = new_worker(targets=(str(file),), processes=1)
+    wait_until(client.bus.groups, what="the mailbox")
+    sent = client.bus.send("bull", "cut", tenant="acme")
+    wait_until(lambda: provider.unanswered, what="the call")
+
+    os.kill(worker.children()[-1], signal.SIGKILL)
+
+    assert client.bus.ask("bull", "next", timeout=100) == "next 1"
+    assert client.bus.delivery(sent.id, wait=100).ended
+    wait_until(lambda: client.jobs.cost(tenant="acme").cost == TOKENS["gpt-5"], what="the bill")
+    assert Counter(one.thesis for one in provider.requests) == {"cut": 2, "next": 1}

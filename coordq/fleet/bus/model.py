@@ -229,6 +229,15 @@ class EnvelopeTemplate(NamedTuple):
         )
 
 
+def given_fields(message: Message, *, without: tuple[str, ...]) -> dict[str, Any]:
+    """Returns the fields of a message that differ from their defaults."""
+    defaults = Message._field_defaults
+    fields = message._asdict().items()
+    return {
+        name: one for name, one in fields if name not in without and one != defaults.get(name, ...)
+    }
+
+
 def new_template(
     *,
     priority: str = "normal",

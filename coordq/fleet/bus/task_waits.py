@@ -23,13 +23,13 @@ from coordq.engine.codes import OWN_SIGNAL
 from coordq.errors import AskFailed, CoordqError, WaitExpired, from_code
 from coordq.fleet.bus import request_reply
 from coordq.fleet.bus.calls.publish import Reply, reply_address
-from coordq.fleet.bus.model import Message
-from coordq.fleet.bus.owners import owner_of_caller
+from coordq.fleet.bus.model import Message, given_fields
+from coordq.fleet.bus.owners import adopt, owner_of_caller
 from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.model import Turn
 from coordq.work.handlers.message_body import plain_body
-from coordq.work.journal.model import SUCCEEDED, WAIT, Entry
-from coordq.work.replay.errors.final_errors import mark_final, mark_replayed
+from coordq.work.journal.model import HANDLED, SUCCEEDED, WAIT, Entry
+from coordq.work.replay.errors.final_errors import mark_final
 from coordq.work.replay.identity import framework_call, running_task, sequential_caller
 from coordq.work.replay.inspection.loop_watch import current_watch
 from coordq.work.tasks.control_exceptions import Suspended
@@ -126,7 +126,8 @@ class _Question:
     def _id_of(self, wait: Suspended) -> str:
         ctx = self._ctx
         journal = ctx._create_run().journal
-        seed = f"{journal.after_rewinds(wait.id)} {journal.asked_again.get(wait.id)}"
+        # A retried task asks anew, since its cancel has withdrawn the open questions.
+        seed = f"{journal.after_rewinds(wait.id)} {journal.requeues}"
         bus = ctx.client.bus
         return str(bus.derive_id(self._channel, ctx.task_id, ctx._in_this_round(seed)))
 
@@ -147,6 +148,9 @@ class _Question:
             )
             # This handler may not be written for replays, so its retry need not get here again.
             return _outcome(call, {"kind": "last", "body": body}, optional=True)
+        if not run.writer.last_number:  # Redis notes a retry only in a journal that exists.
+            run.writer.add(Entry(HANDLED, body=b"{}"))
+            await run.writer.flush()
         task_id = run.claim.id
         address = reply_address(shard_of(task_id), task_id, OWN_SIGNAL.ANSWER)
         envelope = request_reply.envelope(address, self._limit_s, self._envelope)
@@ -195,8 +199,16 @@ def _session_calls(ctx: Context[Any], session_id: str, wait: Suspended) -> Calls
     engine = ctx._provider(True).engine  # noqa: FBT003 - as ClientProvider
 
     async def watch(call: WaitCall) -> Entry | None:
-        ending = await engine.run(calls.watch(session_id, ctx.task_id))
-        return _outcome(call, from_json(ending)) if ending else None
+        retries = call.scope.run.journal.requeues
+        ending, owner_id = await engine.run(calls.watch(session_id, ctx.task_id, retries))
+        if retries and owner_id:  # A cancel may have missed the session while it was closed.
+            await engine.run(adopt(owner_id, session_id))
+        if not ending:
+            return None
+        # Raising here records the error only for a handler that catches it and continues.
+        if error := _error_of(session_id, **from_json(ending)):
+            raise mark_final(error)
+        return _outcome(call, from_json(ending))
 
     async def read_page(after: int, call: WaitCall) -> Entry:
         view, turns = await engine.run(calls.get_session(session_id, after=after, limit=calls.PAGE))
@@ -204,13 +216,23 @@ def _session_calls(ctx: Context[Any], session_id: str, wait: Suspended) -> Calls
         size = 0
         while turns and size < PAGE_BYTES:
             turn = turns.pop(0)
-            message = turn.message._replace(clock=None)._asdict()
-            rows.append([turn.number, turn.speaker, turn.to, _without_defaults(message)])
+            message = given_fields(turn.message, without=("clock",))
+            rows.append([turn.number, turn.speaker, turn.to, message])
             size += len(to_json(rows[-1]))
         return _outcome(call, {"turns": rows, "more": bool(rows) and rows[-1][0] < view.last_turn})
 
-    ending = yield _wait(ctx, wait, watch)
-    _check_ending(session_id, **ending)
+    # A signal of a failure stays in the journal, so another wait asks whether it still holds.
+    again = wait
+    while _error_of(session_id, **(yield _wait(ctx, again, watch))):
+        subject = f"{again.subject} again"
+        again = Suspended(
+            "signal",
+            wait.key,
+            name=wait.name,
+            timeout=wait.timeout_s,
+            subject=subject,
+            occurrence=wait.occurrence,
+        )
     # The turns are journaled too, because the task may be replayed after the session is deleted.
     transcript: list[Turn] = []
     page: dict[str, Any] = {"more": True}
@@ -225,20 +247,18 @@ def _session_calls(ctx: Context[Any], session_id: str, wait: Suspended) -> Calls
     return [turn for turn in transcript if turn.kind not in calls.SYSTEM]
 
 
-def _without_defaults(message: dict[str, Any]) -> dict[str, Any]:
-    defaults = Message._field_defaults
-    return {name: value for name, value in message.items() if value != defaults.get(name, ...)}
-
-
-def _check_ending(session_id: str, why: str, failure: str) -> None:
+def _error_of(session_id: str, why: str, failure: str) -> CoordqError | None:
     if why == "cancelled":
         text = f"Session {session_id} is closed, because its task or job was cancelled."
-        raise mark_final(mark_replayed(from_code("session-closed", text, id=session_id, why=why)))
-    if failure:
-        speaker, _, reason = failure.partition(" ")
-        text = f"{speaker!r} has failed in session {session_id}: {reason}"
-        error = AskFailed(text, error={"code": "failed", "message": reason}, by=speaker)
-        raise mark_final(mark_replayed(error))
+        return from_code("session-closed", text, id=session_id, why=why)
+    if not failure:
+        return None
+    speaker, _, reason = failure.partition(" ")
+    code, _, cause = reason.partition(": ")
+    if code not in request_reply.PROPAGATED_ERRORS:
+        code, cause = AskFailed.code, reason
+    text = f"{speaker!r} has failed in session {session_id}: {cause}"
+    return from_code(code, text, error={"code": code, "message": cause}, by=speaker)
 
 
 def _wait(ctx: Context[Any], wait: Suspended, begin: Begin) -> Any:

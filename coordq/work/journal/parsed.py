@@ -111,6 +111,8 @@ class ParsedJournal:
         """The number of the last `start-over` entry, written when a result fails validation."""
         self.has_overspent = False
         """Whether a clean-up step spent units after a budget was already used up."""
+        self.requeues = 0
+        """The number of times that the task was retried by hand, or with its parent or flow."""
         self.rewinds = 0
         """The number of times that the task was retried from a step."""
         self.dropped_children: set[str] = set()
@@ -335,6 +337,7 @@ class ParsedJournal:
             self._forget([body["repeats"]])
 
     def _requeue(self) -> None:
+        self.requeues += 1
         failed = {call for call, entry in self.outcomes.items() if entry.status == FAILED}
         for call in failed - self.handled:
             failure = self.outcomes[call]

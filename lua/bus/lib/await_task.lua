@@ -15,7 +15,7 @@ The note of the message names the task; see bus/lib/listener_delivery.
 
 local ENDED = '!'
 
--- Takes an entry back from its consumer until `due`, or until the task `task_id` ends.
+-- Takes an entry back from its consumer until `due`, or until the task `task_id` ends, if any.
 local function await_task(group, stream, id, task_id, due)
   local member = stream .. ' ' .. id
   local note = read_note(group, member)

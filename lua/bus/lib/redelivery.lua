@@ -19,6 +19,7 @@ reserved for. See bus/lib/listener_delivery.
 --- @import find_holder from bus/lib/pending_entry
 --- @import add_batch, hold_entries, is_expired from bus/lib/receiver
 --- @import last_stall_ms from durability/lib/last_stall
+--- @import load_session, note_unhandled from sessions/lib/session
 
 -- Records in `note` that a consumer crashed while it held a message, and returns the message's new
 -- delivery count. The count is kept below `deliveries_max`, so that the message is not
@@ -197,13 +198,32 @@ local function defer(group, member, target)
   add_expiring_marker(group .. '|' .. note.route)
 end
 
+-- Returns whether a turn may have been stopped by a cancel that a retry has lifted since then.
+local function is_resumed(session, name, id, header, has_failed)
+  if session.state ~= 'open' then return false end
+  local key = KEYS[1] .. 'bus:session:' .. session.id
+  if redis.call('HGET', key, 'held:' .. name) == id then
+    return redis.call('HDEL', key, 'held:' .. name) == 1
+  end
+  -- If this owner or job is still cancelled, the session is about to be closed.
+  return not has_failed
+    and string.find(header, ',"q":"' .. session.owner .. '"', 1, true)
+    and string.find(header, ',"j":"' .. session.job .. '"', 1, true)
+end
+
 -- Ends the delivery of an entry without an acknowledgement and without a dead letter.
 local function drop_held(group, stream, id, reason, has_failed)
+  local RETRY_MS = 500
   local entry = redis.call('XRANGE', stream_key(stream), id, id)[1]
   local fields = entry and entry[2] or {}
   local header = fields[2] or ''
+  local session = is_session(stream) and load_session(string.sub(stream, 3))
+  if session and is_resumed(session, string.sub(group, 2), id, header, has_failed) then
+    return await_task(group, stream, id, '', string.format('%.0f', now + RETRY_MS))
+  end
   log_deliveries('dropped', stream, group, { id }, { header }, reason)
-  if has_failed and is_session(stream) then record_dead_turn(group, stream, id, header, reason) end
+  if session then note_unhandled(session, string.sub(group, 2), id) end
+  if session and has_failed then record_dead_turn(group, stream, id, header, reason) end
   redis.call('XACK', stream_key(stream), group, id)
   release_messages(group, stream, { id }, tostring(size_of(fields)))
 end

@@ -25,6 +25,9 @@ HASH bus:session:<id> has these fields:
   tenant  that job's tenant, or ""
   owner   the task whose cancel closes the session, or ""; see tasks/adopt
   waiters  the concatenated IDs of the tasks that wait for the end of the session
+  unhandled:<name>  the first turn that a participant has failed to handle, or lost to a cancel
+  held:<name>  the turn that a participant held when the session was resumed; see sessions/watch
+  retries:<task>  how often a waiting task had been retried when it last resumed the session
   idle    the idle timeout
   ttl     how long the session is kept after it is closed
   until   the deadline, or 0 for none
@@ -275,11 +278,17 @@ local function record_if_question_failed(id, header)
   redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. id, '?' .. message_id, 'failed')
 end
 
+local function note_unhandled(session, name, entry_id)
+  redis.call('HSETNX', KEYS[1] .. 'bus:session:' .. session.id, 'unhandled:' .. name, entry_id)
+end
+
 -- Records the first participant that has failed to handle a turn. A round-robin session is closed
 -- if that was the turn to be answered. Nobody else may speak, so the session would otherwise be
 -- stuck until its idle timeout.
 local function record_failed_speaker(session, name, entry_id, reason)
-  if not session or session.state ~= 'open' then return end
+  if not session then return end
+  note_unhandled(session, name, entry_id)
+  if session.state ~= 'open' then return end
   if session.failure == '' then
     session.failure = name .. ' ' .. string.match(reason, '^[^\31]*')
     redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'failure', session.failure)
@@ -375,6 +384,7 @@ return {
   check_timeout = check_timeout,
   close_after_last_turn = close_after_last_turn,
   record_if_question_failed = record_if_question_failed,
+  note_unhandled = note_unhandled,
   record_failed_speaker = record_failed_speaker,
   close_if_over = close_if_over,
   join_refusal = join_refusal,

@@ -32,7 +32,7 @@ local function ends_by_itself(kind, subject)
   end
   -- A limiter's timer may outlive its waiting tasks. For example, a task of another shard can move
   -- on to wait for another limiter, and shard 0 forgets a task that has stopped asking.
-  if kind == DUE.LIMIT_ROOM then return true end
+  if kind == DUE.LIMIT_ROOM or kind == DUE.SESSION or kind == DUE.JOB_CANCEL then return true end
   if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN or kind == DUE.END_SNOOZE then return true end
   return kind == DUE.PERMIT_CHECK or kind == DUE.REMOTE_WAIT or kind == DUE.CYCLE_SEARCH
 end

@@ -6,6 +6,7 @@ from typing import Any
 
 from coordq.base.ids import new_id
 from coordq.engine.call import Call
+from coordq.engine.codes import SETTLEMENT
 from coordq.engine.keys import question_waits
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions import calls as talk
@@ -149,9 +150,9 @@ def watch_session(bus: BusShard) -> tuple[Call[Any], Check]:
     session_id = open_session(bus)
     task_id = new_id(bus.shard)
 
-    def check(ending: Any) -> None:
+    def check(result: Any) -> None:
         key = lua_key(bus.root, "bus:session:<session_id>", session_id)
-        assert (ending, bus.execute("HGET", key, "waiters")) == ("", task_id.encode())
+        assert (result[0], bus.execute("HGET", key, "waiters")) == ("", task_id.encode())
         bus.run(talk.close(session_id, "done"))
 
     return talk.watch(session_id, task_id), check
@@ -167,3 +168,21 @@ def erase_session(bus: BusShard) -> tuple[Call[Any], Check]:
         assert bus.execute("HGET", f"{bus.root}counters", "sessions") == b"0"
 
     return Call("sessions/erase", bus.shard, (session_id, "close"), bool), check
+
+
+@case
+def resume_session(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The session is opened once, and the speaker that has failed gets its turn again."""
+    bus.new_group("@ada")
+    session_id = new_id(bus.shard)
+    turn = encode_message(f"~{session_id}", "begin")
+    rules = SessionRules(order="round-robin")
+    bus.run(talk.open_session(session_id, "", b"null", rules, [("ada", "")], first_turn=turn))
+    bus.settle(SETTLEMENT.DEAD_LETTER, *bus.receive("@ada").entries)
+
+    def check(result: Any) -> None:
+        assert (result[0], bus.receive_bodies("@ada")) == ("", ["begin"])
+        assert bus.execute("HGET", f"{bus.root}counters", "sessions") == b"1"
+        bus.run(talk.close(session_id, "done"))
+
+    return talk.watch(session_id, new_id(bus.shard), retries=1), check

@@ -31,7 +31,7 @@ from coordq.errors import (
 )
 from coordq.fleet.bus.calls.receive import EVENTS
 from coordq.fleet.bus.listeners.delivery_task import task_reply
-from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.model import given_fields
 from coordq.fleet.bus.owners import is_withdrawn
 from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
 from coordq.work.handlers.catalog_entry import published_options
@@ -41,6 +41,7 @@ from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.cancel import cancel_task
 from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.dead_letters.calls import requeue_tasks
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options.key_templates import fill_keys
 from coordq.work.tasks.options.model import merge_options
@@ -57,11 +58,13 @@ if TYPE_CHECKING:
 CHECK_MS: Final = 60_000
 """How often a consumer looks at a message's unfinished task, which may have lost its handler."""
 RETRY_MS: Final = 1000
-REASON_MAX: Final = 200
+REASON_MAX: Final = 400
+"""How much of an error a reply or dead letter keeps. That of a budget ends with its advice."""
 REPLACED: Final = "its listener was renamed or is no longer durable, and gets the message again"
 RESULT_TTL_S: Final = 86_400
 """The default `result_ttl`. The result must last until a consumer has sent it as the reply."""
 _NOT_STORED: Final = ("body", "clock", "audience", "attempt", "details", "other_readings")
+_UNSUCCESSFUL: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED})
 _TEMPORARY: Final = (RedisFull, RedisUnreachable, ReadOnly, BlobStoreUnavailable)
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -120,6 +123,9 @@ class DurableListeners:
             return False
         if task.state.ended:
             return str((task.error or {}).get("message")).startswith(REPLACED)
+        is_own_mailbox = claim.listener.reads_mailbox and claim.group == group
+        if is_own_mailbox and not task.name.startswith(f"{claim.agent_name}."):
+            return False  # A stand-in finishes what it has begun.
         own = [self._groups.routes[claim.name]]
         # Wait for a version that is only restarting too, as for a message that needs no reply.
         message = claim.message._replace(reply_to="")
@@ -136,11 +142,16 @@ class DurableListeners:
         if is_event and message.body.get("name") == claim.listener.task_name:
             return DeliveryAction(SETTLEMENT.ACK)
         request = await blobs.store_args(self._engine, _task_request(claim, body, self._builder))
+        if message.turn and not claim.entry.received.task_id:
+            # If the turn has a task already, its session was resumed. Continue from its steps.
+            await self._engine.run(
+                requeue_tasks([request.id], states=_UNSUCCESSFUL, on_full="force")
+            )
         result = await operations.enqueue(self._engine, request)
         if is_event:  # Events share their stream entries, have no order and need no reply.
             return DeliveryAction(SETTLEMENT.ACK)
         await is_withdrawn(self._engine, claim, result.id)  # If so, this cancels the task.
-        if result.created:
+        if result.created and not message.turn:
             return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, result.id)
         if task := await self._read(result.id):
             return await self._follow(task, claim)
@@ -169,7 +180,8 @@ class DurableListeners:
         text = " ".join(f"task {task_id} {what}".split())[:REASON_MAX]
         error = {"code": code if code in PROPAGATED_ERRORS else "failed", "message": text}
         await self._reply(claim, task_id, error, "error")
-        return DeliveryAction(SETTLEMENT.TASK_FAILED, reason=text)
+        reason = f"{code}: {text}" if code in PROPAGATED_ERRORS else text
+        return DeliveryAction(SETTLEMENT.TASK_FAILED, reason=reason)
 
     async def _reply(self, claim: MessageClaim, task_id: str, body: Any, kind: str) -> None:
         if not claim.needs_reply:
@@ -200,11 +212,7 @@ def _task_request(claim: MessageClaim, body: bytes, builder: TaskBuilder) -> Tas
     name = listener.task_name
     template = builder.template(name, fill_keys(name, arguments, options))
 
-    envelope = {
-        field: value
-        for field, value in message._asdict().items()
-        if field not in _NOT_STORED and value != Message._field_defaults.get(field)
-    }
+    envelope = given_fields(message, without=_NOT_STORED)
     place = f"{claim.shard},{received.group},{received.place},{received.entry_id}"
     delivery = f"{place},{quote(to_json({**envelope, 'whole': whole}))}"
     origin = Origin.of(claim)

@@ -47,7 +47,7 @@ from coordq.fleet.bus.calls.receive import (
     ReceivedEntry,
 )
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
-from coordq.fleet.bus.listeners.durable import DurableListeners
+from coordq.fleet.bus.listeners.durable import REASON_MAX, RETRY_MS, DurableListeners
 from coordq.fleet.bus.listeners.event_tenant import read_flow_tenant, read_task_tenant
 from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
@@ -71,10 +71,8 @@ if TYPE_CHECKING:
     from coordq.base.claim_protocols import CurrentClaim
     from coordq.work.tasks.calls.claim import MessageClaimLike
 
-REASON_MAX: Final = 200
 TASK_EVENTS: Final = f"{EVENTS}task."
 FLOW_EVENTS: Final = f"{EVENTS}flow."
-RETRY_MS: Final = 1000
 CANCELLED: Final = "cancelled: its job or the task that waits for it was cancelled"
 
 _log = logging.getLogger("coordq.worker")
@@ -364,6 +362,8 @@ class MessageConsumer:
             consumer.end_message(entry, SETTLEMENT.RETURN)
         elif received.task_id or (is_next and view.state == "open"):
             self._give_to(speaker, consumer, entry, turn, 0)
+        elif is_next and view.close_reason == "cancelled":
+            consumer.end_message(entry, SETTLEMENT.DROP, reason=CANCELLED)
         elif other is None and view.order == "round-robin" and not turn.reply_to:
             consumer.end_message(entry, SETTLEMENT.ACK)
         else:

@@ -243,15 +243,15 @@ def close(session_id: str, reason: str) -> Call[None]:
     return Call("sessions/close", shard_of(session_id), (session_id, reason), read)
 
 
-def watch(session_id: str, task_id: str) -> Call[str]:
-    """Lets a task wait for a session. Returns how the session has ended as JSON, or else ""."""
+def watch(session_id: str, task_id: str, retries: int = 0) -> Call[tuple[str, str]]:
+    """Lets a task wait for a session. Returns its ending as JSON or "", and its owner."""
 
-    def read(reply: Any) -> str:
-        outcome, ending = reply
+    def read(reply: Any) -> tuple[str, str]:
+        outcome, ending, owner_id = reply
         _check_reply(session_id, outcome, "")
-        return str(ending)
+        return ending, owner_id
 
-    return Call("sessions/watch", shard_of(session_id), (session_id, task_id), read)
+    return Call("sessions/watch", shard_of(session_id), (session_id, task_id, retries), read)
 
 
 def get_session(

@@ -32,6 +32,8 @@ async def until_cancelled(name: str) -> None:
 async def answer(body: str) -> str:
     if body == "endless":
         await until_cancelled("plain")
+    if body == "stuck" and "plain began" not in happened:
+        await until_cancelled("plain")
     happened.append(body)
     if body == "broken" or (body == "flaky" and happened.count(body) == 1):
         raise ValueError("no idea")
@@ -40,8 +42,10 @@ async def answer(body: str) -> str:
 
 @oracle.on("oracle.slow", durable=True)
 async def ponder(ctx: Context, body: str) -> str:
-    if body == "endless":
+    if body == "endless" or (body == "stuck" and "durable began" not in happened):
         await until_cancelled("durable")
+    if body == "stuck":
+        return "STUCK"
     return str((await ctx.wait_approval("say")).value)
 
 
@@ -50,6 +54,14 @@ async def speak(ctx: Context, body: str) -> None:
     if body == "broken":
         raise coordq.Reject("no opinion")
     if body == "endless":
+        await until_cancelled("speaker")
+    if body == f"{ctx.agent} fails" + "!" * (ctx.agent == "bear") and "failed" not in happened:
+        happened.append("failed")
+        raise coordq.Reject("not yet")
+    if (
+        body == f"{ctx.agent} hangs" + "!" * (ctx.agent == "bear")
+        and "speaker began" not in happened
+    ):
         await until_cancelled("speaker")
     await ctx.session.say(f"{body}!", close=body.endswith("!!"))
 
@@ -64,6 +76,11 @@ def ask(ctx: SyncContext, to: str, body: str, seconds: float = 60) -> Any:
     answer = ctx.ask(to, body, timeout=seconds)
     ctx.sleep(0.01)  # A sync handler is replayed after this.
     return answer
+
+
+@lead.task(max_attempts=1)
+async def only_ask(ctx: Context, to: str, body: str) -> Any:
+    return await ctx.ask(to, body, timeout=60)
 
 
 @lead.task
@@ -251,6 +268,8 @@ def test_the_wait_raises_if_a_speaker_has_failed(team: Client, order: str, reaso
 def test_a_cancel_closes_the_session_and_stops_its_speaker(team: Client) -> None:
     handle = debate.options(tenant="acme").enqueue(team, "endless", {})
     wait_until(lambda: "speaker began" in happened, what="the speaker")
+    wait_until(lambda: handle.describe().state == "suspended", what="the suspension")
+    assert Audit(team.engine).run().findings == []
 
     handle.cancel()
 
@@ -267,3 +286,63 @@ def test_the_cancel_of_a_job_closes_the_sessions_of_its_ended_tasks(team: Client
     team.jobs.get(handle.id).cancel()
 
     wait_until(lambda: session.get().close_reason == "cancelled", what="the close")
+
+
+def retry_when(client: Client, task_id: str, state: str) -> None:
+    wait_until(lambda: client.tasks.get(task_id).state == state, what=f"the state {state}")
+    client.tasks.retry(task_id)
+
+
+@pytest.mark.parametrize("speaker", ["bull", "bear"])
+def test_a_retry_gives_a_failed_speaker_its_turn_again(team: Client, speaker: str) -> None:
+    handle = debate.enqueue(team, f"{speaker} fails", {"max_turns": 4})
+
+    retry_when(team, handle.id, "failed")
+
+    assert [name for name, _ in handle.result(30)] == ["", "bull", "bear", "bull"]
+    assert len(happened) == len(["bull", "bear", "bull", speaker, "failed"])
+    (view,) = team.sessions.list()
+    assert [turn.body for turn in team.sessions.get(view.id).follow()][-2].endswith("!!!")
+
+
+@pytest.mark.parametrize("speaker", ["bull", "bear"])
+@pytest.mark.parametrize("whole_job", [False, True])
+@pytest.mark.parametrize("at_once", [False, True])
+def test_a_retry_after_a_cancel_continues_the_session(
+    team: Client, speaker: str, *, whole_job: bool, at_once: bool
+) -> None:
+    handle = debate.enqueue(team, f"{speaker} hangs", {})
+    wait_until(lambda: "speaker began" in happened, what="the speaker")
+    (team.jobs.get(handle.id) if whole_job else handle).cancel()
+    is_plain_and_unaware = at_once and speaker == "bear"  # It would never notice the cancel.
+    if is_plain_and_unaware:
+        wait_until(lambda: "speaker stopped" in happened, what="the speaker to stop")
+    if not at_once:
+        wait_until(lambda: not any(group.lag for group in team.bus.groups()), what="the settlement")
+        wait_until(lambda: "speaker stopped" in happened, what="the speaker to stop")
+
+    retry_when(team, handle.id, "cancelled")
+
+    assert [name for name, _ in handle.result(30)] == ["", "bull", "bear", "bull"]
+    assert happened.count("bull") + happened.count("bear") == 4
+
+
+def test_a_retry_after_a_failure_asks_again(team: Client) -> None:
+    handle = only_ask.enqueue(team, "oracle", "flaky")
+
+    retry_when(team, handle.id, "failed")
+
+    assert handle.result(30) == "FLAKY"
+
+
+@pytest.mark.parametrize(("to", "listener"), [("oracle", "plain"), ("oracle.slow", "durable")])
+def test_a_retry_after_a_cancel_asks_again(team: Client, to: str, listener: str) -> None:
+    handle = ask.enqueue(team, to, "stuck")
+    wait_until(lambda: f"{listener} began" in happened, what="the listener")
+    wait_until(lambda: handle.describe().state == "suspended", what="the suspension")
+    handle.cancel()
+    wait_until(lambda: f"{listener} stopped" in happened, what="the listener to stop")
+
+    retry_when(team, handle.id, "cancelled")
+
+    assert handle.result(30) == "STUCK"
