@@ -26,9 +26,9 @@ from chaos.history.team_history import (
     CLEAN_UP,
     DURABLE,
     SPEAKERS,
-    PaidCall,
+    LedgerCall,
     Team,
-    Turn,
+    TeamTurn,
 )
 from chaos.workload.teams import DELIVERY_TASK, TEAM_GROUPS
 from coordq.base.ids import created_ms
@@ -92,7 +92,7 @@ class _JobCheck:
         self._faults = faults
         self._offset_ms = offset_ms
         self._stored = {call.id: call for call in team.calls if call.id in team.stored}
-        self._by_turn = defaultdict[Turn, list[PaidCall]](list)
+        self._by_turn = defaultdict[TeamTurn, list[LedgerCall]](list)
         for call in sorted(team.calls, key=lambda call: call.ms):
             self._by_turn[call.turn].append(call)
         self._was_full = self._has_met(FULL, 0, team.began_ms, team.reviewed_ms)
@@ -155,7 +155,7 @@ class _JobCheck:
                 expected = f"{at_least[speaker]} to {at_most[speaker]}"
                 yield f"its bill has {cost:g} units for {speaker}, and not {expected}"
 
-    def _must_be_billed(self, call: PaidCall, read_ms: int) -> bool:
+    def _must_be_billed(self, call: LedgerCall, read_ms: int) -> bool:
         if call.id in self._stored:
             return call.ms <= read_ms
         since_ms, until_ms = call.ms + self._offset_ms, read_ms + self._offset_ms
@@ -194,7 +194,7 @@ class _JobCheck:
     def deliveries(self, given_up_ms: list[int]) -> Iterator[str]:
         """A message to the durable listener becomes one task, unless its job is cancelled."""
         team = self._team
-        tasks = defaultdict[Turn, set[str]](set)
+        tasks = defaultdict[TeamTurn, set[str]](set)
         for member in team.members:
             if member.turn.is_durable:
                 tasks[member.turn].add(member.id)

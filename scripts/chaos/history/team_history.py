@@ -20,7 +20,7 @@ CLEAN_UP: Final = -1
 CHUNKS_PER_CALL: Final = 2
 
 
-class Turn(NamedTuple):
+class TeamTurn(NamedTuple):
     """A paid call that a job needs once."""
 
     speaker: str
@@ -36,19 +36,19 @@ class Turn(NamedTuple):
         return self.speaker.startswith(DURABLE)
 
 
-class Member(NamedTuple):
+class TeamMember(NamedTuple):
     """A run of a task or listener, with the job and tenant that it saw."""
 
-    turn: Turn
+    turn: TeamTurn
     id: str
     job: str
     tenant: str
 
 
-class PaidCall(NamedTuple):
+class LedgerCall(NamedTuple):
     """A line of the ledger. Each call costs one unit."""
 
-    turn: Turn
+    turn: TeamTurn
     id: str
     after: str
     """The ID of a stored call that has led to this one, or ""."""
@@ -66,11 +66,11 @@ class Team:
     budget: int = 0
     began_ms: int = 0
     is_enqueued: bool = False
-    members: list[Member] = field(default_factory=list)
-    calls: list[PaidCall] = field(default_factory=list)
+    members: list[TeamMember] = field(default_factory=list)
+    calls: list[LedgerCall] = field(default_factory=list)
     stored: set[str] = field(default_factory=set)
     """The calls whose step has returned."""
-    sent: set[Turn] = field(default_factory=set)
+    sent: set[TeamTurn] = field(default_factory=set)
     """The turns for which Redis has acknowledged a message."""
     cancelled_ms: int | None = None
     """When `job.cancel()` first returned."""
@@ -95,14 +95,14 @@ def read_team_line(teams: dict[str, Team], line: Sequence[str]) -> None:
         case "team-enqueued", []:
             team.is_enqueued = True
         case "team-member", [speaker, number, *seen]:
-            team.members.append(Member(Turn(speaker, int(number)), *seen))
+            team.members.append(TeamMember(TeamTurn(speaker, int(number)), *seen))
         case "team-call", [speaker, number, call_id, after, fence, pid]:
-            turn = Turn(speaker, int(number))
-            team.calls.append(PaidCall(turn, call_id, after, int(fence), int(pid), int(ms)))
+            turn = TeamTurn(speaker, int(number))
+            team.calls.append(LedgerCall(turn, call_id, after, int(fence), int(pid), int(ms)))
         case "team-stored", [call_id]:
             team.stored.add(call_id)
         case "team-sent", [speaker, number]:
-            team.sent.add(Turn(speaker, int(number)))
+            team.sent.add(TeamTurn(speaker, int(number)))
         case "team-cancelled", []:
             team.cancelled_ms = min(int(ms), team.cancelled_ms or int(ms))
         case "team-reviewed", [read_ms, refusal, items, bill]:

@@ -27,7 +27,7 @@ from chaos.history.team_history import (
     ENQUEUED,
     LEAD,
     PLAIN,
-    Turn,
+    TeamTurn,
 )
 from chaos.workload.handlers import Recorder
 from chaos.workload.listeners import MANY_DELIVERIES
@@ -103,7 +103,7 @@ class _Member:
     async def pass_on(self, listener: str, debate: str, number: int) -> None:
         """Gives a listener its turn in a debate, unless the debate is over."""
         if number < self._brief.turns:
-            turn = Turn(f"{listener}/{debate}", number)
+            turn = TeamTurn(f"{listener}/{debate}", number)
             await self._ctx.publish(f"team.{listener}", self.brief_for(*turn), max_hops=TURNS_MAX)
             self._record("team-sent", *turn)
 
