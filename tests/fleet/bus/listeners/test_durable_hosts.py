@@ -71,6 +71,7 @@ async def run(ctx: coordq.Context):
 def answer(ctx: coordq.SyncContext, body: str):
     with Path("ledger").open("a") as ledger:
         ledger.write(body)
+    ctx.sleep(1)
     return "done"
 """
 
@@ -96,7 +97,7 @@ def test_a_rehearsal_checks_the_task_of_a_listener(tmp_path: Path) -> None:
 
     report = rehearse(file, "run", {})
 
-    assert any("ledger" in fault.message for fault in report.faults), report
+    assert [(fault.kind, fault.file) for fault in report.faults] == [("effect", str(file))], report
 
 
 @pytest.mark.long
