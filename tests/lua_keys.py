@@ -38,6 +38,7 @@ LUA_KEYS = {
         "Tasks whose journal and output were spared for an unfinished task: STREAM, expires."
     ),
     "spare-results:<seconds>": "Tasks whose result of None may expire early: STREAM, expires.",
+    "job-logs:written": "The bytes that jobs have logged, in up to a day: STRING, expires.",
     "job-logs-deleted": "The time of the latest write to any deleted log of a job: STRING.",
     "kept-results": "Pages of results that stay for a day: LIST, see tasks/lib/keep_results.",
     "kept-results:bytes": "The size of the results in `kept-results`: STRING, expires.",

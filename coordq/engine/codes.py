@@ -197,6 +197,8 @@ class JOBS:
     """How many combinations of agent, task name and model one shard's part of a bill has."""
     TENANT_COST_KEPT_MS: Final = 5_356_800_000
     """How long a tenant's cost is kept at least, so that last month's invoice can be written."""
+    TENANT_COST_BYTES_MIN: Final = 16_777_216
+    """The memory that the costs of tenants may use on a shard, however small the history is."""
     RUN_TOTALS_KEPT_MS: Final = 600_000
     """How long a run's spending is remembered, so that a repeated report adds nothing."""
     CALL_HOLDER_MS: Final = 30_000

@@ -17,7 +17,6 @@ Returns  {is_busy, last, deleted_ms, state, flow}
 --- @import now from lib/clock
 --- @import is_session from bus/lib/channel
 --- @import load_log from jobs/lib/log
---- @import state_of_job from jobs/lib/review_logs
 --- @import participants_of from sessions/lib/session
 --- @import is_unfinished, load_state from tasks/lib/record
 
@@ -62,11 +61,13 @@ local function has_open_message()
   return false
 end
 
-local is_busy = state_of_job(job) == 'running' or has_unfinished_member() or has_open_message()
+local flow = redis.call('HGET', KEYS[1] .. 'flow:' .. job, 'state') or ''
+local is_flow_open = flow == 'building' or flow == 'running' or flow == 'retrying'
+local is_busy = is_flow_open or is_unfinished(job) or has_unfinished_member() or has_open_message()
 return {
   is_busy and 1 or 0,
   load_log(job).last,
   tonumber(redis.call('GET', KEYS[1] .. 'job-logs-deleted') or 0) or 0,
   load_state(job),
-  redis.call('HGET', KEYS[1] .. 'flow:' .. job, 'state') or '',
+  flow,
 }

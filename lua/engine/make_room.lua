@@ -11,7 +11,7 @@ Returns  {has_deleted, has_reserve}
 
 Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first, and
 then the results that have outlived their promised time (see tasks/lib/keep_results). Next come the
-large arguments of ended tasks, the logs of ended jobs (see jobs/lib/review_logs), the journals and
+large arguments of ended tasks, the logs of jobs (see jobs/lib/review_logs), the journals and
 output of succeeded tasks, and then results that are None (see tasks/lib/spare_data). Within each
 kind, the oldest data goes first.
 A server that hides its memory use or its limit counts as nearly full only if `is_full` says so.
@@ -121,7 +121,7 @@ local function free_task_data()
   -- calls, so the later kinds would never get a turn.
   local last_id = string.format('%.0f', now - RESULT_KEPT_MS)
   local had_arguments = free_oldest('arguments', '+', free_arguments)
-  local had_logs = wanted_bytes > 0 and review_logs(RESULT_KEPT_MS, true)
+  local had_logs = wanted_bytes > 0 and review_logs(0, true)
   local had_journals = free_oldest('journals', last_id, free_journal)
   local had_results = free_oldest('results', last_id, expire_result)
   -- Tasks that are still needed return to the end of this list. If examining them again always

@@ -22,7 +22,7 @@ defined below, in limits/lib/shared_limits and in limits/lib/step_limits.
 --- @import flows/lib/propagate_completion as flows
 --- @import cancel_job from jobs/lib/cancel_job
 --- @import lift_cancel from jobs/lib/members
---- @import review_log, state_of_job from jobs/lib/review_logs
+--- @import is_job_stored, review_log from jobs/lib/review_logs
 --- @import limits/lib/shared_limits as shared
 --- @import limits/lib/step_limits as steps
 --- @import send_to_shard from shards/lib/outbox
@@ -188,12 +188,12 @@ handlers['lift-job-cancel'] = function(job)
   lift_cancel(job)
 end
 
-handlers['ask-job-state'] = function(job, shard, is_nearly_full)
-  send_to_shard(tonumber(shard), 'review-job-log', job, state_of_job(job), is_nearly_full)
+handlers['ask-if-job-is-stored'] = function(job, shard)
+  send_to_shard(tonumber(shard), 'review-job-log', job, is_job_stored(job) and '1' or '0')
 end
 
-handlers['review-job-log'] = function(job, state, is_nearly_full)
-  review_log(job, state, is_nearly_full == '1')
+handlers['review-job-log'] = function(job, is_stored)
+  review_log(job, is_stored == '1')
 end
 
 handlers['wake-driver'] = function(id)

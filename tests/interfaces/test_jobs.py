@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coordq import Agent, Client, Context
-from coordq.testing import run_burst
+from coordq.interfaces.policy.job_stream import describe_item
+from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.commands import Shell
 from tests.interfaces.http.api_setup import bearer, problem, served
 
@@ -50,6 +51,27 @@ def test_show_has_the_cost_and_the_unfinished_tasks(
     assert shell.json("show", member.id)["job_id"] == job_id
     assert f"coordq approve {member.id}" in shell("task", "approvals", job_id).stdout
     assert f"coordq approve {member.id}" in " ".join(shell("why", job_id).stdout.split())
+
+
+def test_the_stream_of_a_job_masks_secrets_in_messages(client: Client, shell: Shell) -> None:
+    agent = Agent("guard")
+
+    @agent.on("login")
+    async def log_in(api_key: str) -> None:
+        assert api_key == "sk-hidden"
+
+    @agent.task
+    async def pass_on(ctx: Context, api_key: str) -> None:
+        await ctx.publish("login", {"api_key": api_key})
+
+    with InProcessWorker(client, agent):
+        job_id = pass_on.enqueue(client, "sk-hidden").id
+        shown = [shell("result", "--job", job_id, *more).stdout for more in ([], ["--json"])]
+    (item,) = [one for one in client.jobs.get(job_id).stream(timeout=20) if one.message]
+
+    for text in (*shown, str(describe_item(item))):
+        assert "api_key" in text
+        assert "sk-hidden" not in text
 
 
 def test_a_task_that_has_caused_nothing_shows_no_job(client: Client, shell: Shell) -> None:

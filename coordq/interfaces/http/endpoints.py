@@ -251,12 +251,13 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
 async def _describe_job(policy: CallerPolicy, job: AsyncJob) -> dict[str, Any]:
     """Returns a job with its totals, and the details of the tasks that the caller may see."""
     status = await job.status()
-    visible = [task for task in status.tasks if policy.may_see(task)]
+    visible = [task for task in status.tasks + status.failed_tasks if policy.may_see(task)]
     bill = await job.cost(by=["agent", "task", "model"])
     return {
         "id": job.id,
         "cancelled": status.cancel_reason is not None,
         "unfinished": status.unfinished,
+        "failed": status.failed,
         "tasks": [await _describe(policy, task) for task in visible],
         "cost": bill.cost,
         "tokens": bill.tokens,

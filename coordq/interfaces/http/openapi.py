@@ -70,6 +70,7 @@ _COMMON_SCHEMAS: Final = {
             "id": _TEXT,
             "cancelled": {"type": "boolean"},
             "unfinished": {"type": "integer"},
+            "failed": {"type": "integer"},
             "tasks": {"type": "array", "items": _TASK},
             **_SPENT,
             "costs": {
@@ -181,7 +182,7 @@ def _reading_paths() -> Schema:
     stream = _operation(
         "stream_task", "Stream the output of a task", [_ID, _WHOLE_JOB, _LAST_EVENT], events
     )
-    job = {"200": _response("Its cost, and its first unfinished tasks.", _JOB)}
+    job = {"200": _response("Its cost, and its first unfinished and failed tasks.", _JOB)}
     get_job = _operation("get_job", "Get the job of a task", [_ID], job)
     operations = {"/tasks/{id}": get, "/tasks/{id}/stream": stream, "/tasks/{id}/job": get_job}
     return {path: {"get": operation} for path, operation in operations.items()}

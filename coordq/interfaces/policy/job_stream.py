@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from coordq.base.masking import mask_fields
 from coordq.interfaces.policy.tokens import Caller
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ def may_see_item(caller: Caller, job_id: str, item: OutputItem) -> bool:
 
 
 def describe_item(item: OutputItem) -> dict[str, Any]:
-    """Returns an item as a caller sees it: without traces and the text of exceptions."""
+    """Returns an item as a caller sees it: without traces, secrets and the text of exceptions."""
     shown: dict[str, Any] = {"agent": item.agent, "time_ms": item.time_ms}
     if (message := item.message) is not None:
         return shown | {
@@ -29,7 +30,7 @@ def describe_item(item: OutputItem) -> dict[str, Any]:
             "kind": message.kind,
             "correlation_id": message.correlation_id,
             "recipients": item.recipients,
-            "body": None if message.kind == "reply-error" else message.body,
+            "body": None if message.kind == "reply-error" else mask_fields(message.body),
         }
     fields = {
         "chunk": ("step", "index", "chunk"),

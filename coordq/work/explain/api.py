@@ -78,7 +78,9 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
             return await _explain_flow(engine, task_id)
         if summary := await find_summary(engine, task_id):
             members = await _explain_members(engine, summary_as_task(summary))
-            return explain_expired(summary) + members
+            return (
+                explain_expired(summary) + members + await _explain_dead_messages(engine, task_id)
+            )
         raise
     deadlock = "" if details.task.state.ended else await explain_deadlock(engine, details.task.id)
     if deadlock:
@@ -87,7 +89,7 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     sentence += explain_unread_signals(details.task)
     task = details.task
     sentence += await _explain_members(engine, task)
-    if task.state is TaskState.SUSPENDED:
+    if task.state is TaskState.SUSPENDED or (task.state.ended and task.job_id == task.id):
         sentence += await _explain_dead_messages(engine, task.job_id)
     return sentence + await _explain_awaited_held_tasks(engine, task)
 
@@ -134,6 +136,12 @@ async def _explain_members(engine: AsyncEngine, subject: Task) -> str:
     text = f" Its job was cancelled: {job.cancel_reason}." if job.cancel_reason else ""
     if job.unfinished and subject.state.ended:
         text += f" Its job has {pluralize(job.unfinished, 'other unfinished task')}."
+    if job.failed_tasks:
+        first = job.failed_tasks[0]
+        text += (
+            f" Its job has {pluralize(job.failed, 'failed task')}: "
+            f"see `coordq why {first.id}` ({first.name})."
+        )
     candidates = [one for one in tasks.values() if one.state in _CAUSES and one.id != subject.id]
     explained = 0
     for task in sorted(candidates, key=lambda one: (_CAUSES.index(one.state), one.since_ms)):

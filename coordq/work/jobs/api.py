@@ -50,7 +50,7 @@ class AsyncJob:
         """The ID of the job's first task, or of its flow if it began with one."""
 
     async def status(self, *, limit: int = 100) -> JobStatus:
-        """Returns whether the job is cancelled, and up to `limit` of its unfinished tasks."""
+        """Returns whether the job is cancelled, and up to `limit` unfinished and failed tasks."""
         return await read_status(self._engine, self.id, whole("limit", limit, least=1))
 
     async def why(self) -> str:

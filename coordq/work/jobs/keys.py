@@ -13,6 +13,11 @@ def job_sessions(root: str, job_id: str) -> str:
     return f"{root}job-sessions:{job_id}"
 
 
+def job_failed(root: str, job_id: str) -> str:
+    """The SET of a job's failed tasks, without the first."""
+    return f"{root}job-failed:{job_id}"
+
+
 def job_cancelled(root: str, job_id: str) -> str:
     """The expiring STRING that holds the reason for which a job was cancelled."""
     return f"{root}job-cancelled:{job_id}"

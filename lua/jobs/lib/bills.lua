@@ -10,7 +10,8 @@ that a run's spending is stored together with its steps.
   HASH bills:<kind>:sizes    the estimated bytes of each bill, and their sum in `#total`.
                              `#deleted_ms` is the last change of the last bill that was trimmed
 
-Like the history, each kind may use max_bytes, and gives way when Redis is short of memory.
+Like the history, each kind may use max_bytes, and gives way when Redis is short of memory. Invoices
+depend on the bills of tenants, so those keep JOBS.TENANT_COST_BYTES_MIN in any case.
 ]]
 --- @import now, now_text from lib/clock
 --- @import read_history_settings from history/lib/pages
@@ -59,6 +60,7 @@ end
 local function trim_bills(kind, settings, available_bytes, amount)
   local shards = tonumber(redis.pcall('HGET', KEYS[1] .. 'meta', 'shards')) or 1
   local max_bytes = math.min(settings.max_bytes / shards, available_bytes)
+  if kind == 'tenants' then max_bytes = math.max(max_bytes, JOBS.TENANT_COST_BYTES_MIN) end
   for deleted = 0, amount - 1 do
     local name, changed_ms = unpack(redis.pcall('ZRANGE', index_key(kind), 0, 0, 'WITHSCORES'))
     if not name then return deleted end

@@ -10,15 +10,17 @@ The timer DUE.JOB_CANCEL continues the work. See jobs/lib/members for the keys.
 --- @import cancel_reason, job_of, take_members_to_cancel from jobs/lib/members
 --- @import cancel_task from tasks/lib/cancel
 --- @import add_flag, has_ended, load_head, load_record, option from tasks/lib/record
+--- @import tasks/lib/retention as retention
 
 -- Starts to cancel a flow, if the job has started it. The flow then ends as cancelled, and not as
--- failed. A flow to which the job has only added nodes continues.
+-- failed. A flow of which the job has only some nodes continues.
 local function cancel_own_flow(flow, job, reason)
   local key = KEYS[1] .. 'flow:' .. flow
   local state, cancelled_at = unpack(redis.pcall('HMGET', key, 'state', 'cancel'))
   if state ~= 'running' or cancelled_at then return end
   local first_node = load_head(redis.call('LINDEX', key .. ':ids', 0) or '')
-  if flow ~= job and not (first_node and job_of(first_node) == job) then return end
+  local was_started_by_job = first_node and first_node.id ~= job and job_of(first_node) == job
+  if flow ~= job and not was_started_by_job then return end
   redis.call('HSET', key, 'cancel', now_text)
   flows.cancel_page(flow, 0, 1, reason, 0, '')
 end
@@ -67,7 +69,11 @@ end
 local function cancel_job(job, reason)
   redis.call('SET', KEYS[1] .. 'job-cancelled:' .. job, reason, 'PX', 'JOBS.CANCEL_KEPT_MS')
   local first_task = load_record(job)
-  if first_task and not has_ended(first_task) then cancel_task(first_task, reason) end
+  if first_task and has_ended(first_task) then
+    retention.cancel_after_end(first_task) -- The children that 0.5.0 has spawned name no job.
+  elseif first_task then
+    cancel_task(first_task, reason)
+  end
   cancel_own_flow(job, job, reason)
   continue_job_cancel(job)
 end

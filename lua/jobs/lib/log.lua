@@ -21,6 +21,7 @@ Readers take those chunks from the task's own output.
                            bus/get_job_activity checks whether they have been handled
   ZSET job-logs            the jobs that have a log, scored by the last write or review; see
                            jobs/lib/review_logs
+  STRING job-logs:written  the bytes that were logged since this key was created, a day ago at most
 
 coordq/work/jobs/stream.py parses the entries by position.
 ]]
@@ -30,7 +31,7 @@ coordq/work/jobs/stream.py parses the entries by position.
 --- @import option from tasks/lib/record
 --- @import shrink_output from tasks/lib/shrink_output
 
-local ENTRY_BYTES = 64
+local ENTRY_BYTES, LOG_BYTES = 64, 400
 local time_text = string.format('%.0f', now_us)
 -- The logs that this call has written to.
 local logs = {}
@@ -64,6 +65,12 @@ local function write_entry(log, count, parts, about)
   redis.pcall('XADD', log.key, id, 'items', items, 'about', time_text .. ' ' .. about)
 end
 
+local function count_written(bytes)
+  local key = KEYS[1] .. 'job-logs:written'
+  local is_first = redis.pcall('INCRBY', key, string.format('%d', bytes)) == bytes
+  if is_first then redis.call('PEXPIRE', key, 'JOBS.LOG_KEPT_MS') end
+end
+
 local function append(job, count, parts, about)
   if not logs[job] then
     logs[job] = load_log(job)
@@ -71,8 +78,9 @@ local function append(job, count, parts, about)
     wake_readers(job, true)
   end
   local log = logs[job]
-  local is_new = log.last == 0
+  local is_new, bytes_before = log.last == 0, log.bytes
   write_entry(log, count, parts, about)
+  count_written(log.bytes - bytes_before + (is_new and LOG_BYTES or 0))
   if is_new then shrink_output(log.key) end
   trim(log)
 end

@@ -6,6 +6,8 @@ shard keeps track of its own tasks, so that joining a job is atomic with the cre
 
   ZSET job-members:<job>      the unfinished tasks with OPTION.JOB. The score is TO_CANCEL, or
                               LEFT_ALONE if the task was told to stop, or has OPTION.IS_CLEAN_UP
+  SET job-failed:<job>        the tasks with OPTION.JOB that have failed, until they are retried or
+                              deleted
   STRING job-cancelled:<job>  the reason for which the job was cancelled. It is on every shard, and
                               lasts JOBS.CANCEL_KEPT_MS or until one of the job's tasks is retried
 
@@ -13,7 +15,7 @@ The first task is not listed, so that a task which causes nothing pays nothing.
 ]]
 --- @import now_text from lib/clock
 --- @import send_to_other_shards from shards/lib/outbox
---- @import option from tasks/lib/record
+--- @import is_unfinished, option from tasks/lib/record
 
 local TO_CANCEL, LEFT_ALONE = '0', '1'
 
@@ -45,7 +47,28 @@ end
 
 local function leave_job(task)
   local job = option(task, OPTION.JOB)
-  if job then redis.pcall('ZREM', KEYS[1] .. 'job-members:' .. job, task.id) end
+  if not job then return end
+  redis.pcall('ZREM', KEYS[1] .. 'job-members:' .. job, task.id)
+  if task.state == STATE.FAILED then
+    redis.pcall('SADD', KEYS[1] .. 'job-failed:' .. job, task.id)
+  end
+end
+
+local function forget_failure(task)
+  local job = option(task, OPTION.JOB)
+  if job then redis.pcall('SREM', KEYS[1] .. 'job-failed:' .. job, task.id) end
+end
+
+-- Returns whether a job may have unfinished members on this shard. A worker of 0.5.0 ends a task
+-- without removing it, so this removes some of those.
+local function has_members(job)
+  local CHECKED_MAX = 10
+  local key = KEYS[1] .. 'job-members:' .. job
+  for _, id in ipairs(redis.pcall('ZRANGE', key, 0, CHECKED_MAX - 1)) do
+    if is_unfinished(id) then return true end
+    redis.call('ZREM', key, id)
+  end
+  return redis.call('EXISTS', key) == 1
 end
 
 local function lift_cancel(job)
@@ -57,6 +80,7 @@ end
 local function rejoin_job(task)
   local job = job_of(task)
   if lift_cancel(job) then send_to_other_shards('lift-job-cancel', job) end
+  forget_failure(task)
   join_job(task.options, { task.id })
 end
 
@@ -75,6 +99,8 @@ return {
   cancel_reason = cancel_reason,
   join_job = join_job,
   leave_job = leave_job,
+  forget_failure = forget_failure,
+  has_members = has_members,
   lift_cancel = lift_cancel,
   rejoin_job = rejoin_job,
   take_members_to_cancel = take_members_to_cancel,

@@ -49,7 +49,7 @@ local function drop_kept_results(wanted_bytes)
     local ids_left = has_expired and '' or end_extensions(ids)
     if ids_left == '' then
       redis.call('LPOP', key)
-      redis.pcall('DECRBY', key .. ':bytes', bytes or '0')
+      redis.pcall('INCRBY', key .. ':bytes', string.format('%d', -(tonumber(bytes) or 0)))
       freed_bytes = freed_bytes + (tonumber(bytes) or 0)
       spend_work(WORK.PER_TRANSITION)
     else

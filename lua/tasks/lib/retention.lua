@@ -25,7 +25,7 @@ OUTCOME_USED.
 --- @import now, now_text from lib/clock
 --- @import close_cancelled_session from lib/features
 --- @import spend_work, work_left from lib/work
---- @import leave_job from jobs/lib/members
+--- @import forget_failure, leave_job from jobs/lib/members
 --- @import forget_earlier_rounds from journal/lib/earlier_rounds
 --- @import is_on_other_shard, send_to_shard from shards/lib/outbox
 --- @import tasks/lib/dead_letters as dead_letters
@@ -135,6 +135,7 @@ local function delete_record(id, task)
     change_counter(task.queue, 'waiting_bytes', -task_bytes(task))
     leave_job(task)
   end
+  if task and task.state == STATE.FAILED then forget_failure(task) end
   dead_letters.unlist(id)
   redis.call('ZREM', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. id, DUE.RETENTION .. id)
   retention.delete_data(id)

@@ -10,9 +10,10 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow
+from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
-from coordq.work.jobs.keys import job_cancelled
+from coordq.work.jobs.keys import job_cancelled, job_members
 from coordq.work.tasks.audit._sync.api import Audit
 from tests.waiting import wait_until
 
@@ -116,6 +117,17 @@ async def pay(ctx: Context) -> None:
 @lead.task
 async def manager(ctx: Context, name: str) -> None:
     await ctx.wait_for(await ctx.spawn(delegate, {"name": name, "args": {}}))
+
+
+@lead.task(max_attempts=1)
+async def fail() -> None:
+    raise ValueError("no")
+
+
+@lead.task
+async def start_and_leave(ctx: Context) -> None:
+    await fail.enqueue(ctx.client)
+    await ctx.publish("broken", None)
 
 
 @lead.task
@@ -280,6 +292,24 @@ def test_why_says_that_the_job_of_an_ended_task_continues(client: Client) -> Non
     assert why.count("(note)") == 3
 
 
+def test_a_failed_member_is_shown_until_it_is_retried_or_purged(client: Client) -> None:
+    handle = start_and_leave.enqueue(client)
+    job = client.jobs.get(handle.id)
+    (failed,) = wait_until(lambda: job.status().failed_tasks)
+    wait_until(client.bus.dead_letters.list)
+    handle.result(timeout=30)
+
+    assert f"Its job has 1 failed task: see `coordq why {failed.id}`" in job.why()
+    assert "no opinion" in job.why()
+    client.queues.pause("default")
+    client.tasks.retry(failed.id)
+    assert (job.status().failed, job.status().unfinished) == (0, 1)
+    client.queues.resume("default")
+    wait_until(lambda: job.status().failed)
+    client.dead_letters.purge(failed.id)
+    assert job.status().failed == 0
+
+
 def test_why_names_a_message_of_the_job_that_has_failed(client: Client) -> None:
     handle = ask_for_opinion.enqueue(client)
     (letter,) = wait_until(client.bus.dead_letters.list)
@@ -302,3 +332,28 @@ def test_the_approvals_of_a_first_task_are_those_of_its_job(client: Client) -> N
     wait_until(lambda: f"coordq approve {request.task_id}" in client.tasks.why(handle.id))
     client.tasks.approve(request.task_id, request=request.id)
     handle.result(timeout=30)
+
+
+@pytest.mark.parametrize("action", ["cancel", "erase"])
+def test_the_children_that_an_older_release_has_spawned_are_reached(
+    client: Client, action: str
+) -> None:
+    handle = give_up.enqueue(client)
+    wait_until(lambda: client.tasks.get(handle.id).state == "failed")
+    wait_for_all("grandchild began")
+    wait_until(lambda: client.tasks.count(state="suspended").count)
+    job = client.jobs.get(handle.id)
+    members = job.status().tasks
+    for task in members:
+        shard = shard_of(task.id)
+        root = keys.root(client.namespace, shard)
+        record = client.engine.execute(shard, "GET", keys.task(root, task.id))
+        without_job = record.replace(f" j={job.id}".encode(), b"")
+        client.engine.execute(shard, "SET", keys.task(root, task.id), without_job)
+        client.engine.execute(shard, "DEL", job_members(root, job.id))
+
+    getattr(job, action)()
+
+    wait_for_all("grandchild stopped")
+    assert len(members) == 2
+    assert action == "cancel" or not list(client.tasks.list())

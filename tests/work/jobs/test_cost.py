@@ -275,16 +275,38 @@ def test_a_bill_has_a_bound_and_loses_nothing(client: Client) -> None:
     assert (bill.groups[0].model, bill.groups[0].cost) == ("(other)", 3)
 
 
-def test_old_bills_give_way_and_the_sums_say_so(client: Client) -> None:
+def test_the_bills_of_jobs_give_way_before_the_sums_of_tenants(client: Client) -> None:
     client.history.set(max_bytes=2000 * client.engine.shards)
-    began_ms = client.engine.now_ms()
 
     first, *_, last = [record(client, "m", tenant=f"t{number:02}") for number in range(20)]
 
     with pytest.raises(NotFound):
         client.jobs.get(first)
     assert client.jobs.get(last).cost().cost == 1
+    assert client.jobs.cost().cost == 20
+
+
+def test_the_sums_say_when_older_ones_were_deleted(client: Client) -> None:
+    client.history.set(max_bytes=0)
+    began_ms = client.engine.now_ms()
+    for shard in range(client.engine.shards):
+        sizes = f"{keys.root(client.namespace, shard)}bills:tenants:sizes"
+        client.engine.execute(shard, "HSET", sizes, "#total", JOBS.TENANT_COST_BYTES_MIN)
+
+    record(client, "m", tenant="acme")
+
     assert (client.jobs.cost().since_ms or 0) >= began_ms
+
+
+def test_each_tenant_of_a_shared_flow_has_a_job_of_its_own(working: Client) -> None:
+    flow = coordq.Flow("shared")
+    for tenant in ("acme", "beta"):
+        flow.task(member, key=tenant, tenant=tenant)
+    working.flows.run(flow).result(60)
+
+    for task in working.tasks.list(name="member"):
+        groups = working.jobs.get(task.id).cost(by=["tenant"]).groups
+        assert [(one.tenant, one.cost) for one in groups] == [(task.spec.tenant, 1.1)]
 
 
 def test_deleting_bills_leaves_other_tenants_alone(client: Client) -> None:

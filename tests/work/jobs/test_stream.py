@@ -14,7 +14,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, OutputItem
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.engine.codes import JOBS
+from coordq.engine.codes import JOBS, KEPT_RESULTS
 from coordq.errors import WaitTimeout
 from coordq.testing import InProcessWorker
 from coordq.work.jobs import keys as job_keys
@@ -390,7 +390,7 @@ def test_logs_are_deleted_after_the_first_task_and_readers_are_told(client: Clie
             list(job.stream(after=cursor, timeout=20))
 
 
-def test_a_full_redis_clears_the_logs_of_ended_jobs(new_server: Callable[..., Server]) -> None:
+def test_a_full_redis_clears_the_logs_of_all_jobs(new_server: Callable[..., Server]) -> None:
     server = new_server()
     with coordq.connect(server.url) as client:
         with InProcessWorker(client, host, bull):
@@ -398,15 +398,33 @@ def test_a_full_redis_clears_the_logs_of_ended_jobs(new_server: Callable[..., Se
             *_, last, _ = ended.stream(timeout=20)
             waiting = start(client, "delegate", name="ask_twice")
             wait_until(client.tasks.approvals)
-        index = job_keys.job_logs(keys.root(client.namespace, 0))
-        client.engine.execute(0, "ZADD", index, 0, ended.id, 0, waiting.id)
 
         take_all_that_can_go(server, client)
 
         with raises_code("output-lost"):
             list(ended.stream(timeout=20))
         assert [one.kind for one in ended.stream(after=last.cursor, timeout=20)] == ["end"]
-        assert next(waiting.stream(timeout=20)).kind == "start"
+        with raises_code("output-lost"):
+            next(waiting.stream(timeout=20))
+
+
+def test_a_busy_shard_keeps_logs_only_as_long_as_it_promises_results(client: Client) -> None:
+    job = start(client, "crowd", size=12)
+    list(job.stream(timeout=20))
+    expire_task(client, job.id)
+    an_hour_ago_ms = client.engine.now_ms() - 3_600_000
+
+    def clean_up(*, written: int) -> None:
+        for shard in range(client.engine.shards):
+            index = job_keys.job_logs(keys.root(client.namespace, shard))
+            client.engine.execute(shard, "ZADD", index, "XX", an_hour_ago_ms, job.id)
+            client.engine.execute(shard, "INCRBY", f"{index}:written", written)
+            client.engine.run(expire_logs(shard))
+
+    clean_up(written=0)
+    assert logs_of(client, job.id)
+    clean_up(written=KEPT_RESULTS.BYTES_MAX)
+    wait_until(lambda: not logs_of(client, job.id))
 
 
 @host.task

@@ -240,7 +240,7 @@ def budget_line(budget: Budget, task_id: str) -> str:
 
 
 def job_lines(job: JobOverview) -> list[str]:
-    """Formats a job's state, its cost by agent and model, and its first unfinished tasks."""
+    """Formats a job's state, its cost by agent and model, and its unfinished and failed tasks."""
     status, bill = job.status, job.bill
     lines = [f"cancelled: {status.cancel_reason}"] if status.cancel_reason else []
     if bill.groups:
@@ -248,9 +248,14 @@ def job_lines(job: JobOverview) -> list[str]:
     for group in bill.groups:
         who = " with ".join(filter(None, (group.agent or "no agent", group.model)))
         lines.append(f"  {who}: {_cost_and_tokens(group)}")
-    if status.unfinished:
-        lines.append(f"unfinished: {pluralize(status.unfinished, 'other task')}")
-    return lines + [f"  {task.id}  {task.name}  {format_state(task)}" for task in status.tasks]
+    for title, amount, tasks in (
+        ("unfinished", status.unfinished, status.tasks),
+        ("failed", status.failed, status.failed_tasks),
+    ):
+        if amount:
+            lines.append(f"{title}: {pluralize(amount, 'other task')}")
+            lines += [f"  {task.id}  {task.name}  {format_state(task)}" for task in tasks]
+    return lines
 
 
 def _cost_and_tokens(part: Bill | CostGroup) -> str:

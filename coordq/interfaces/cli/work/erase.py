@@ -64,7 +64,7 @@ def _erase(
         confirm(f"Erase {owner} ({_counts(found)})? This cannot be undone.", yes=False)
     report = erase()
     lines = [f"erased {owner} ({_counts(report)})", *report.problems, "Out of reach:"]
-    cli.print(report, "\n".join([*lines, *(f"- {place}" for place in report.out_of_reach)]))
+    cli.print(report, *lines, *(f"- {place}" for place in report.out_of_reach))
     if not report.is_complete:
         raise click.exceptions.Exit(1)
 

@@ -77,7 +77,7 @@ def explain_task(engine: Engine, task_id: str) -> str:
             return _explain_flow(engine, task_id)
         if summary := find_summary(engine, task_id):
             members = _explain_members(engine, summary_as_task(summary))
-            return explain_expired(summary) + members
+            return explain_expired(summary) + members + _explain_dead_messages(engine, task_id)
         raise
     deadlock = "" if details.task.state.ended else explain_deadlock(engine, details.task.id)
     if deadlock:
@@ -86,7 +86,7 @@ def explain_task(engine: Engine, task_id: str) -> str:
     sentence += explain_unread_signals(details.task)
     task = details.task
     sentence += _explain_members(engine, task)
-    if task.state is TaskState.SUSPENDED:
+    if task.state is TaskState.SUSPENDED or (task.state.ended and task.job_id == task.id):
         sentence += _explain_dead_messages(engine, task.job_id)
     return sentence + _explain_awaited_held_tasks(engine, task)
 
@@ -133,6 +133,12 @@ def _explain_members(engine: Engine, subject: Task) -> str:
     text = f" Its job was cancelled: {job.cancel_reason}." if job.cancel_reason else ""
     if job.unfinished and subject.state.ended:
         text += f" Its job has {pluralize(job.unfinished, 'other unfinished task')}."
+    if job.failed_tasks:
+        first = job.failed_tasks[0]
+        text += (
+            f" Its job has {pluralize(job.failed, 'failed task')}: "
+            f"see `coordq why {first.id}` ({first.name})."
+        )
     candidates = [one for one in tasks.values() if one.state in _CAUSES and one.id != subject.id]
     explained = 0
     for task in sorted(candidates, key=lambda one: (_CAUSES.index(one.state), one.since_ms)):

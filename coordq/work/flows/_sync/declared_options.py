@@ -20,7 +20,7 @@ from coordq.work.flows.model import CompiledNode, inherit_on_full_force, inherit
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
-from coordq.work.tasks.options.builtin_names import EXPAND
+from coordq.work.tasks.options.builtin_names import EXPAND, RESERVED
 from coordq.work.tasks.options.key_templates import filled_limits
 from coordq.work.tasks.options.model import TaskTemplate, warn_of_dropped_limits
 from coordq.work.tasks.options.spec import read_spec
@@ -68,7 +68,20 @@ def prepare_nodes(
             prepared.append(node)
         else:
             prepared.append(replace(node, template=template, delay_ms=delay_ms or node.delay_ms))
-    return blobs.store_flow_args(engine, prepared)
+    return blobs.store_flow_args(engine, _with_one_tenant_per_job(prepared))
+
+
+def _with_one_tenant_per_job(nodes: list[CompiledNode]) -> list[CompiledNode]:
+    """In a flow that tenants share, lets each node of a tenant start a job of its own."""
+    specs = (node.template.spec for node in nodes)
+    if len({spec.tenant for spec in specs if not spec.name.startswith(RESERVED)}) <= 1:
+        return nodes
+    return [_as_own_job(node) if node.template.spec.tenant else node for node in nodes]
+
+
+def _as_own_job(node: CompiledNode) -> CompiledNode:
+    origin = Origin(node.template.spec.tenant, job=node.id)
+    return replace(node, template=node.template.caused_by(origin))
 
 
 def _follow_mapped_task(catalog: CatalogCache, node: CompiledNode) -> TaskTemplate:

@@ -51,7 +51,7 @@ class Job:
         """The ID of the job's first task, or of its flow if it began with one."""
 
     def status(self, *, limit: int = 100) -> JobStatus:
-        """Returns whether the job is cancelled, and up to `limit` of its unfinished tasks."""
+        """Returns whether the job is cancelled, and up to `limit` unfinished and failed tasks."""
         return read_status(self._engine, self.id, whole("limit", limit, least=1))
 
     def why(self) -> str:

@@ -16,22 +16,29 @@ from coordq.work.tasks.listing._sync.search import read_specs
 
 
 def read_status(engine: Engine, job_id: str, limit: int) -> JobStatus:
-    """Reads a job's status, with up to `limit` of its unfinished tasks."""
+    """Reads a job's status, with up to `limit` of its unfinished and of its failed tasks."""
     ids: list[str] = []
-    unfinished = 0
+    failed_ids: list[str] = []
+    unfinished = failed = 0
     for shard in range(engine.shards):
-        key = job_keys.job_members(keys.root(engine.namespace, shard), job_id)
+        root = keys.root(engine.namespace, shard)
+        key = job_keys.job_members(root, job_id)
         if amount := engine.execute(shard, "ZCARD", key):
             unfinished += amount
             ids += engine.execute_text(shard, "ZRANGE", key, 0, limit - 1)
+        key = job_keys.job_failed(root, job_id)
+        if amount := engine.execute(shard, "SCARD", key):
+            failed += amount
+            failed_ids += engine.execute_text(shard, "SRANDMEMBER", key, limit)
     ids = sorted(filter(is_id, ids))[:limit]
     tasks = [task for task in (read_specs(engine, ids)).values() if not task.state.ended]
+    failed_tasks = read_specs(engine, sorted(filter(is_id, failed_ids))[:limit])
     # A task that has just ended, or that a worker of 0.5.0 has ended, may still be listed.
     unfinished -= len(ids) - len(tasks)
     reason = engine.execute_text(
         0, "GET", job_keys.job_cancelled(keys.root(engine.namespace, 0), job_id)
     )
-    return JobStatus(job_id, reason, unfinished, tuple(tasks))
+    return JobStatus(job_id, reason, unfinished, tuple(tasks), failed, (*failed_tasks.values(),))
 
 
 def list_member_approvals(engine: Engine, job_id: str) -> list[ApprovalRequest]:

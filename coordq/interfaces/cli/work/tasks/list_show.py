@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import datetime, timedelta
 from threading import Event
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base.masking import mask_fields
 from coordq.base.terminal import printable, write_text
 from coordq.base.wording import pluralize
 from coordq.errors import NotFound, TaskNotFound
@@ -313,12 +315,14 @@ def _print_stream(cli: GlobalOptions, items: Iterable[OutputItem], *, names_agen
     """Prints the stream of a task or job until it ends."""
     is_line_open = False
     speaking_task = ""
-    for item in items:
+    for item in map(_with_masked_message, items):
         if cli.json:
             cli.print_item(item)
             continue
         if names_agents and item.kind == "chunk" and item.task_id != speaking_task:
-            print_text("\n" * is_line_open + printable(f"[{item.agent}]"))
+            if is_line_open:
+                print_text("")
+            print_text(printable(f"[{item.agent}]"))
             is_line_open = False
         speaking_task = item.task_id if item.kind == "chunk" else ""
         if isinstance(item.chunk, str):
@@ -334,7 +338,13 @@ def _print_stream(cli: GlobalOptions, items: Iterable[OutputItem], *, names_agen
                 source = f"step {step_name(item.step)!r}" if item.step else "the handler"
                 cli.print_note(f"coordq: discard the output of {source} from chunk {item.index} on")
             elif item.kind != "end":
-                print_text(printable(f"[{item.agent}] {_job_event_text(item)}"))
+                print_text(printable(f"[{item.agent or '-'}] {_job_event_text(item)}"))
+
+
+def _with_masked_message(item: OutputItem) -> OutputItem:
+    if item.message is None:
+        return item
+    return replace(item, message=item.message._replace(body=mask_fields(item.message.body)))
 
 
 def _job_event_text(item: OutputItem) -> str:

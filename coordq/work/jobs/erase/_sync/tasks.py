@@ -60,7 +60,7 @@ class TaskEraser(Eraser):
 
     def _find_records(self) -> tuple[list[TaskHead], list[TaskHead]]:
         """Returns the owner's tasks, and all end notices, which name no tenant or job."""
-        own, notices = [], []
+        own, notices, unnamed = [], [], []
         self._of_others -= self.erasure.adopted
         for shard, keys in groupby(self.erasure.keys("t:"), itemgetter(0)):
             ids = {key.removeprefix("t:") for _, key in keys} - self._of_others
@@ -70,10 +70,27 @@ class TaskEraser(Eraser):
                         own.append(task)
                     elif task.subject:
                         notices.append(task)
+                    elif self.owner.job and task.spec.depth and not task.spec.job:
+                        unnamed.append(task)
                     else:
-                        self._of_others.add(task.id)
-                        self.erasure.shared_flows.add(task.spec.flow)
-        return own, notices
+                        self._note_as_foreign(task)
+        return self._with_descendants(own, unnamed), notices
+
+    def _with_descendants(self, own: list[TaskHead], unnamed: list[TaskHead]) -> list[TaskHead]:
+        """Adds the children that 0.5.0 has spawned, which name their parent but no job."""
+        tenants = {task.id: task.spec.tenant for task in own}
+        for task in sorted(unnamed, key=lambda task: task.spec.depth):
+            if tenants.get(task.spec.parent) == task.spec.tenant:
+                tenants[task.id] = task.spec.tenant
+                self.erasure.adopted.add(task.id)
+                own.append(task)
+            else:
+                self._note_as_foreign(task)
+        return own
+
+    def _note_as_foreign(self, task: TaskHead) -> None:
+        self._of_others.add(task.id)
+        self.erasure.shared_flows.add(task.spec.flow)
 
     def _find_in_history(self) -> dict[str, TaskSpec]:
         """Returns the owner's ended tasks. Their logs and large values may outlive the records."""
