@@ -981,6 +981,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             on_full = "force"
             task = await self.get(task_id, load_blobs=False)
             await budgets.set_budget(self._engine, task, budget)
+            await self._client.bus.dead_letters._requeue_over_budget(task_id)  # noqa: SLF001 - internal API
         make_call = partial(requeue_tasks, on_full=on_full, changes=changes)
         answer = await requeue_one(self._engine, task_id, make_call)
         if answer in {"missing", "foreign"}:

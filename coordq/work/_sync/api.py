@@ -980,6 +980,7 @@ class TasksAPI(APIBase):
             on_full = "force"
             task = self.get(task_id, load_blobs=False)
             budgets.set_budget(self._engine, task, budget)
+            self._client.bus.dead_letters._requeue_over_budget(task_id)  # noqa: SLF001 - internal API
         make_call = partial(requeue_tasks, on_full=on_full, changes=changes)
         answer = requeue_one(self._engine, task_id, make_call)
         if answer in {"missing", "foreign"}:

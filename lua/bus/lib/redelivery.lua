@@ -221,7 +221,9 @@ local function drop_held(group, stream, id, reason, has_failed)
   if session and is_resumed(session, string.sub(group, 2), id, header, has_failed) then
     return await_task(group, stream, id, '', string.format('%.0f', now + RETRY_MS))
   end
-  log_deliveries('dropped', stream, group, { id }, { header }, reason)
+  -- Leave out the task's error. The message is deleted now, so an erase could not tell whose it is.
+  local logged = has_failed and string.match(reason, 'task %w+ [%l ]+') or reason
+  log_deliveries('dropped', stream, group, { id }, { header }, logged)
   if session then note_unhandled(session, string.sub(group, 2), id) end
   if session and has_failed then record_dead_turn(group, stream, id, header, reason) end
   redis.call('XACK', stream_key(stream), group, id)

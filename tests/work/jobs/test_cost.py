@@ -221,6 +221,11 @@ def test_a_debate_stops_at_the_budget_of_a_task_that_has_ended(working: Client) 
     assert calls == {"bull": 6, "bear": 5}
     assert working.jobs.get(handle.id).cost().cost == 1100
 
+    working.tasks.retry(handle.id, budget=2000)
+
+    wait_until(lambda: {one.id for one in working.bus.dead_letters.list()} - {letter.id})
+    assert working.jobs.get(handle.id).cost().cost == 2100
+
 
 def test_a_used_up_budget_stops_the_task_of_a_listener_but_no_free_listener(
     working: Client,

@@ -14,6 +14,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
+from coordq.engine.codes import CHANNEL
 from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
@@ -59,6 +60,20 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
     async def requeue(self, *ids: str) -> int:
         """Redelivers each dead letter to its original group. Returns how many were requeued."""
         return await self._run_in_pages(ids, calls.requeue_dead_letters)
+
+    async def _requeue_over_budget(self, owner_id: str) -> None:
+        """Redelivers the messages that a task's budget has stopped.
+
+        Questions and turns are left out, since the task that waits for them repeats them itself.
+        """
+        ids = []
+        async for letter in self._scan("", "", sys.maxsize):
+            if letter.reason.startswith("budget-exceeded") and letter.channel[0] != CHANNEL.SESSION:
+                with suppress(*READ_ERRORS):
+                    message = letter.message()
+                    if owner_id in message.budgets and not message.reply_to:
+                        ids.append(letter.id)
+        await self.requeue(*ids)
 
     async def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns how many were deleted."""

@@ -16,9 +16,10 @@ from uuid import uuid4
 
 from pydantic_core import to_json
 
+from coordq.base.durations import as_seconds
 from coordq.base.ids import created_ms, derived_id
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.codes import OPTION, SETTLEMENT
+from coordq.engine.codes import KEPT_RESULTS, OPTION, SETTLEMENT
 from coordq.errors import (
     BlobStoreUnavailable,
     CoordqError,
@@ -62,7 +63,7 @@ REASON_MAX: Final = 400
 """How much of an error a reply or dead letter keeps. That of a budget ends with its advice."""
 REPLACED: Final = "its listener was renamed or is no longer durable, and gets the message again"
 RESULT_TTL_S: Final = 86_400
-"""The default `result_ttl`. The result must last until a consumer has sent it as the reply."""
+"""The default `result_ttl`. It has a minimum too, since a consumer has yet to send the result."""
 _NOT_STORED: Final = ("body", "clock", "audience", "attempt", "details", "other_readings")
 _UNSUCCESSFUL: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED})
 _TEMPORARY: Final = (RedisFull, RedisUnreachable, ReadOnly, BlobStoreUnavailable)
@@ -97,7 +98,10 @@ class DurableListeners:
                 stand-in.
         """
         try:
-            task = await self._read(claim.entry.received.task_id)
+            task_id = claim.entry.received.task_id
+            task = await self._read(task_id)
+            if task_id and task is None:  # It may have run, so it must not start again.
+                return await self._give_up(claim, task_id, "failed", "has been deleted")
             if task is not None and not await self._is_replaced(task, claim, group):
                 return await self._follow(task, claim)
             body = _valid_body(claim) if claim.listener.durable else None
@@ -205,6 +209,8 @@ def _task_request(claim: MessageClaim, body: bytes, builder: TaskBuilder) -> Tas
     arguments, whole = listener.task_arguments(body)
     options: dict[str, Any] = {"result_ttl": RESULT_TTL_S, "priority": message.priority}
     options |= published_options(listener.task)
+    result_ttl_s = as_seconds(options["result_ttl"] or 0)
+    options["result_ttl"] = max(result_ttl_s, KEPT_RESULTS.PROMISED_MS / 1000)
     # A full queue must not hold a message's slot. The capacity of the channel is the bound.
     options |= {"tenant": message.tenant or None, "on_full": "force"}
     if message.details:

@@ -15,6 +15,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, SyncContext
+from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.errors import AskFailed, InvalidInput
 from coordq.fleet.bus import keys as bus_keys
@@ -181,6 +182,31 @@ def test_a_failure_is_the_reply_and_one_dead_letter(team: Client) -> None:
 
     assert [task.name for task in team.dead_letters.list()] == ["clerk.file"]
     assert team.bus.dead_letters.list() == []
+
+
+def test_the_delivery_log_has_no_text_of_a_failed_task(team: Client) -> None:
+    """An erase would not find it there."""
+    sent = team.bus.send("clerk", "broken")
+    shard = shard_of(sent.id)
+    key = f"{keys.root(team.namespace, shard)}bus:delivery-log"
+
+    wait_until(lambda: b"has failed" in team.engine.execute(shard, "GET", key))
+
+    assert b"drawer" not in team.engine.execute(shard, "GET", key)
+
+
+def test_a_message_whose_task_is_gone_neither_blocks_nor_runs_again(client: Client) -> None:
+    with InProcessWorker(client, queue):
+        client.bus.send("queue", "slow")
+        task_id = asking_task(client)
+        client.bus.send("queue", "next")
+    client.tasks.cancel(task_id, force=True)
+    client.tasks.purge_results()
+
+    with InProcessWorker(client, queue):
+        wait_until(lambda: "end next" in happened)
+
+    assert happened == ["begin slow", "begin next", "end next"]
 
 
 def test_a_body_that_does_not_match_starts_no_task(team: Client) -> None:
