@@ -176,8 +176,8 @@ BUGS: Final = {
     ),
     "concurrent-turns": PlantedBug(
         "lua/bus/lib/read_unread.lua",
-        "    if is_held_up(key, group) then\n",
-        "    if is_held_up(key, group) and not in_session then\n",
+        "    if pending.err or pending[1] > 0 then\n",
+        "    if pending.err or pending[1] > 0 and not in_session then\n",
         frozenset({"session"}),
     ),
     "short-visibility": PlantedBug(

@@ -37,11 +37,14 @@ local function is_addressed_to(group, fields)
     and (recipients == '*' or string.find(recipients, ' ' .. name .. ' ', 1, true) ~= nil)
 end
 
--- Returns whether a turn after `id` may be addressed to a group. Usually there is no later turn, or
+-- Returns whether a group may have a turn to read after `id`. Usually there is no later turn, or
 -- only the group's own answer, and then no consumer needs to be woken.
 local function may_have_next_turn(group, stream, id)
   local later = redis.pcall('XRANGE', stream_key(stream), '(' .. id, '+', 'COUNT', 2)
-  return #later > 1 or #later == 1 and is_addressed_to(group, later[1][2])
+  if #later > 1 or #later == 1 and is_addressed_to(group, later[1][2]) then return true end
+  -- If the session was resumed while the group held this turn, earlier ones are unread again.
+  local session_key = KEYS[1] .. 'bus:session:' .. string.sub(stream, 3)
+  return redis.pcall('HDEL', session_key, 'held:' .. string.sub(group, 2)) == 1
 end
 
 -- Removes entries from a group's in-flight records after XACK. `sizes` and `total` are passed to

@@ -186,3 +186,23 @@ def resume_session(bus: BusShard) -> tuple[Call[Any], Check]:
         bus.run(talk.close(session_id, "done"))
 
     return talk.watch(session_id, new_id(bus.shard), retries=1), check
+
+
+@case
+def resume_session_while_its_notice_is_held(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The speaker gets its turn again once it has acknowledged the notice of the end."""
+    bus.new_group("@ada")
+    session_id = new_id(bus.shard)
+    turn = encode_message(f"~{session_id}", "begin")
+    rules = SessionRules(order="round-robin")
+    bus.run(talk.open_session(session_id, "", b"null", rules, [("ada", "")], first_turn=turn))
+    bus.settle(SETTLEMENT.DEAD_LETTER, *bus.receive("@ada").entries)
+    (notice,) = bus.receive("@ada").entries
+
+    def check(_: Any) -> None:
+        assert bus.receive_bodies("@ada") == []
+        bus.settle(SETTLEMENT.ACK, notice)
+        assert bus.receive_bodies("@ada") == ["begin"]
+        bus.run(talk.close(session_id, "done"))
+
+    return talk.watch(session_id, new_id(bus.shard), retries=1), check

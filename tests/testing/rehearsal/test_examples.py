@@ -80,6 +80,7 @@ RUNS = [
     Example("chat_page", "answer", {"question": REFUND}, "ag_ui"),
     Example("chat_turns", "answer", {"chat_id": 7, "message": "one"}),
     Example("coding", "code", {"prompt": "Fix the tests"}),
+    Example("debate_team", "debate", {"thesis": "Buy"}, "openai"),
     Example("editor", "write_post", {"topic": "bees"}),
     Example("fallback", "checkout", {"cents": 500}),
     Example(
