@@ -95,6 +95,11 @@ def _handlers_context() -> Mapping[str, str]:
     return context_of(claims[0]) if len(claims) == 1 else _NO_CONTEXT
 
 
+def is_in_span_of(claim: CurrentClaim) -> bool:
+    """Returns whether the current span belongs to `claim`. In a batch, it may belong to another."""
+    return tracer is not None and list(current_claims.get()) == [claim]
+
+
 def headers_of(claim: CurrentClaim) -> Mapping[str, str]:
     """Returns the headers of a claimed task or message, for trace propagators to read."""
     message = claim.message

@@ -278,7 +278,7 @@ def new_template(
     tenant = current_tenant() if tenant is None else tenant
     origin = (origin or Origin.of_caller()).for_tenant(tenant)
     if trace == "" and trace_headers == "":
-        trace, trace_headers = tracing.as_envelope(origin.trace)
+        trace, trace_headers = tracing.as_envelope(origin.trace or tracing.current_context())
     # Set fields that have their default value to "". Empty fields are not stored.
     fields: dict[str, object] = {
         # Keep this field first, because lua/bus/lib/audience.lua expects it there.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from coordq.base import tracing
 from coordq.errors import InvalidOption
 from coordq.work.tasks.calls.claim import ClaimLike
 from coordq.work.tasks.origin import Origin, job_of
@@ -43,9 +44,13 @@ def origin_of(claim: ClaimLike, message: Any = None) -> dict[str, Any]:
     """Returns the options that tie an outgoing message to the task or message that causes it."""
     message = message or claim.message
     correlation = job_of(claim) if message is None else message.correlation_id
+    origin = Origin.of(claim)
+    if tracing.is_in_span_of(claim):
+        # The message continues the span in which it is sent, which has not begun yet.
+        origin = origin._replace(trace={})
     return {
         "causation_id": claim.id,
         "correlation_id": correlation or claim.id,
         "tenant": claim.spec.tenant,
-        "origin": Origin.of(claim),
+        "origin": origin,
     }

@@ -15,7 +15,6 @@ from coordq.base import settings, tracing
 from coordq.base.handler_state import (
     UNKNOWN_TENANT,
     claims_of_caller,
-    current_claims,
     current_step,
     has_served_tenant,
     is_served,
@@ -49,8 +48,7 @@ class Origin(NamedTuple):
     def of(cls, claim: CurrentClaim) -> Origin:
         """Returns what a running task or listener passes on."""
         step = current_step.get()
-        # In a batch, the current span may belong to another task, so use the stored trace context.
-        is_in_own_span = tracing.tracer is not None and list(current_claims.get()) == [claim]
+        is_in_own_span = tracing.is_in_span_of(claim)
         return cls(
             tenant=claim.spec.tenant,
             job=job_of(claim),
