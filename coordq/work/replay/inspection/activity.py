@@ -168,6 +168,10 @@ def _is_synchronizing(stack: list[str]) -> bool:
         # The task is doing network I/O. It only seems to wait for an event, because that is how
         # anyio (used by httpx) implements its sockets.
         return False
+    if stack[-1].startswith("pydantic_ai.") and stack[-1].endswith("._open_stream"):
+        # With a hook for errors, Pydantic AI lets another asyncio task open a model's stream, and
+        # awaits the outcome on a bare future.
+        return True
     return stack[-1].startswith(_SYNCHRONIZATION) or ".TaskGroup." in stack[-1]
 
 
