@@ -481,6 +481,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "session-not-found": (
             "No session has this id. It may have been deleted after its retention."
         ),
+        "job-not-found": "No job has this ID, or its tasks and its bill have expired.",
         "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
         "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
         "unknown-task": "No worker has declared a task with this name. See `coordq catalog list`.",

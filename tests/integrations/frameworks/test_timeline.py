@@ -91,7 +91,8 @@ def test_thirty_turns_read_like_the_conversation(desk: Desk) -> None:
     assert re.search(r"tool find_order .*order='A-1041' .*Refurbished phone", rows[1])
     assert re.search(r"tool refund .*amount=249.0, method='card' .*card has expired", rows[3])
     assert "I will send a voucher." in rows[4]
-    assert re.findall(r"^  (\w+)", shown, re.MULTILINE) == [row.split()[0] for row in rows]
+    steps, _, _ = shown.partition("\njob:\n")
+    assert re.findall(r"^  (\w+)", steps, re.MULTILINE) == [row.split()[0] for row in rows]
     assert re.search(r"tool refund .* failed\n +args: .*method='card'\n.*card has expired", shown)
     assert "says: The card has expired. I will send a voucher.\n    calls: refund" in shown
     assert not re.search(r"[0-9a-f]{10}", " ".join(rows) + shown)

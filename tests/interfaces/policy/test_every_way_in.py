@@ -199,7 +199,7 @@ def declared_part(spec: TaskSpec) -> TaskSpec:
     """Removes what says where a task came from."""
     headers = {name: spec.headers[name] for name in ("team", "coordq-on-end")}
     origin: dict[str, Any] = {"flow": "", "parent": "", "schedule": "", "depends_on": ()}
-    return replace(spec, **origin, delay_ms=0, depth=0, plan_tasks=(), headers=headers)
+    return replace(spec, **origin, job="", delay_ms=0, depth=0, plan_tasks=(), headers=headers)
 
 
 def release_unique_keys(client: coordq.Client) -> None:

@@ -281,7 +281,7 @@ def test_what_a_step_spawns_and_publishes_does_not_shift_later_calls(client: Cli
     with subscription:
         assert [one.body for one in subscription.receive_many(10, 1)] == ["inside", "outside"]
     children = client.tasks.children(handle.id)
-    assert list(children) == ["child", "outer#1/child"]
+    assert list(children) == ["outer#1/child", "child"]
     assert {client.tasks.get(one).spec.parent for one in children.values()} == {handle.id}
 
 
@@ -500,6 +500,7 @@ def test_steps_live_as_long_as_their_task(client: Client) -> None:
         keys = client.engine.execute(0, "KEYS", f"*{client.namespace}*:{handle.id}")
         left = {key.split(b":")[-2]: client.engine.execute(0, "TTL", key) for key in keys}
 
+        left.pop(b"job-log", None)  # The supervisor deletes it once the job's members are gone.
         assert left.keys() == {b"t", b"journal", b"spawned"}
         assert all(seconds - 100 < one <= seconds for one in left.values())
         assert [step.result for step in client.tasks.steps(handle.id)] == list(range(steps))

@@ -130,8 +130,10 @@ def test_a_success_with_children_on_other_shards_leaves_no_key(
         def keys_left() -> list[bytes]:
             # Children have the time of their parent in their ids.
             names = sharded.engine.execute(0, "KEYS", f"*{namespace}*:{handle.id[:9]}*")
-            # Probes, and the markers that recognize a late repeat, expire by themselves.
-            return [name for name in names if b"probed:" not in name and b"gone:" not in name]
+            # Probes, and the markers that recognize a late repeat, expire by themselves. The job's
+            # log is deleted at its next review.
+            others = (b"probed:", b"gone:", b"job-log:")
+            return [name for name in names if not any(kind in name for kind in others)]
 
         assert keys_left()
         wait_until(lambda: not keys_left(), what="the deletion of all keys")

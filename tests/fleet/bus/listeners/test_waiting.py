@@ -329,5 +329,5 @@ def test_a_second_attempt_repeats_a_question_that_has_failed(client: Client) -> 
 
 def test_a_listener_is_told_to_leave_durable_waits_to_a_task(client: Client) -> None:
     """The error must not claim that the listener runs outside a worker."""
-    with pytest.raises(AskFailed, match="a listener is not durable; enqueue a task"):
+    with pytest.raises(AskFailed, match="is not durable; declare it with durable=True"):
         client.bus.ask("ada", None, kind="approve", timeout=120)
