@@ -77,9 +77,10 @@ agent.task(name="stubborn_isolated", isolation="process")(catch_everything)
 
 @agent.task(isolation="process")
 def garbles():
-    import sys
+    import gc
 
-    os.write(int(sys.argv[1]), b"no message")
+    (pipe,) = [one for one in gc.get_objects() if type(one).__name__ == "_ParentPipe"]
+    pipe._sock.sendall(b"no message")
     time.sleep(600)
 
 @agent.task

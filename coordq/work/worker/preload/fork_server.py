@@ -1,4 +1,4 @@
-"""The main loop of the template process, which holds the imported application for `--preload`.
+"""The main loop of a template process, from which children or isolated tasks are forked.
 
 The loop forks once for each request, and reports each fork's exit code. See `forked_process.py`.
 """
@@ -14,8 +14,12 @@ import warnings
 from dataclasses import dataclass
 from typing import Final
 
+from coordq.work.process import exit_deadline, process_group
 from coordq.work.worker import ipc
+from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.process_exit import flush_output
+from coordq.work.worker.child_start import ORPHAN_EXIT_S
+from coordq.work.worker.preload.forked_process import CHILD
 
 DESCRIPTORS_MAX: Final = 4
 
@@ -29,6 +33,29 @@ class ForkRequest:
     kind: bytes
     status: socket.socket
     descriptors: list[int]
+
+    def begin(self) -> None:
+        """Gives the forked process its own process group, and reports its PID.
+
+        The process is also set up to exit if the process that requested the fork dies.
+        """
+        if self.kind == CHILD:
+            process_group.lead_own_group()
+        else:
+            os.setsid()
+        try:
+            self.status.sendall(ipc.encode({"pid": os.getpid()}))
+        except OSError:  # The requester has closed its socket and no longer wants the fork.
+            os._exit(0)
+        forks.close_in_forks(self.status)
+        exit_deadline.set_on_peer_exit(self.status, ORPHAN_EXIT_S)
+
+
+def blocking_socket(fd: int) -> socket.socket:
+    """Returns the socket of one of a request's descriptors."""
+    sock = socket.socket(fileno=fd)
+    sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+    return sock
 
 
 class ForkServer:

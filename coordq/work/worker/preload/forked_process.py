@@ -1,6 +1,6 @@
-"""Requests a fork from the `--preload` template process, and tracks the forked process.
+"""Requests a fork from a template process, and tracks the forked process.
 
-The *template* is a process that imports the application once, and then forks itself on request.
+The *template* is a process that imports coordq or the application once, and forks on request.
 
 A request is a single byte, so requests from several processes cannot interleave on the template's
 socket. File descriptors are attached to that byte. The first is one end of a new *status socket*,

@@ -17,56 +17,26 @@ import socket
 import sys
 import threading
 from contextlib import suppress
-from importlib import import_module
 from typing import Final, NoReturn
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
 from coordq.base.settings import wants_traces
-from coordq.engine import scripts
 from coordq.errors import CoordqError
-from coordq.work.process import exit_deadline, logs, process_group
+from coordq.work.process import logs
 from coordq.work.worker import ipc
 from coordq.work.worker.child import main as child_main
 from coordq.work.worker.child.containment import forks, isolated_main
 from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.child.startup.application import LoadedApplication, load_agents
 from coordq.work.worker.child.startup.builtin_tasks import builtin
-from coordq.work.worker.child_start import ORPHAN_EXIT_S, ChildStart, set_up_process
-from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer
+from coordq.work.worker.child_start import ChildStart, set_up_process
+from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer, blocking_socket
 from coordq.work.worker.preload.forked_process import CHILD
 from coordq.work.worker.preload.inherited import InheritedState
+from coordq.work.worker.preload.lazy_parts import TRACING_MODULES, load_library
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable
-
-LAZY_MODULES: Final = (
-    "uvloop",
-    "coordq.client",
-    "coordq._sync.client",
-    "coordq.engine.sync_engine",
-    "coordq.work.worker.child.backend.context_backend",
-)
-"""Modules that are imported once before forking, so that forked processes start faster.
-
-The list need not be complete.
-"""
-TRACING_MODULES: Final = (
-    "coordq.integrations.opentelemetry",
-    "opentelemetry.sdk.trace.export",
-    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
-)
-SCRIPTS: Final = (
-    "catalog/declare",
-    "catalog/register_names",
-    "catalog/register_worker",
-    "engine/check_rights",
-    "journal/append",
-    "tasks/claim",
-    "tasks/enqueue",
-    "tasks/finish",
-    "tasks/register_code_version",
-)
-"""Lua scripts that are loaded once before forking, because most forked processes need them."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -102,7 +72,7 @@ def main(argv: list[str]) -> NoReturn:
         inherited.start_log_listeners()
         force_exit_later(0)
         _exit(0, inherited)
-    _begin_fork(request)
+    request.begin()
     inherited.renew_in_fork()
     if request.kind == CHILD:
         _exit(_run_child(request, settings, application), inherited)
@@ -117,15 +87,7 @@ def _warm_up(application: LoadedApplication) -> None:
         application.prepare()
     for handler in builtin().handlers.values():
         handler.prepare()
-    modules: list[str] = [*LAZY_MODULES]
-    if wants_traces():
-        modules += TRACING_MODULES
-    for module in modules:
-        # The module may belong to an extra that is not installed.
-        with suppress(ImportError, CoordqError):
-            import_module(module)
-    for name in SCRIPTS:
-        scripts.load(name)
+    load_library(TRACING_MODULES if wants_traces() else ())
 
 
 def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoReturn:
@@ -134,33 +96,16 @@ def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoRetu
     if request is None:
         force_exit_later(0)  # Exit even if the failed import has left threads running.
         sys.exit(0)
-    _begin_fork(request)
-    child_main.report_load_error(_blocking_socket(request.descriptors[0]), error)
+    request.begin()
+    child_main.report_load_error(blocking_socket(request.descriptors[0]), error)
     os._exit(1)
-
-
-def _begin_fork(request: ForkRequest) -> None:
-    """Gives a forked process its own process group, and reports its PID.
-
-    The forked process is also set up to exit if the process that requested the fork dies.
-    """
-    if request.kind == CHILD:
-        process_group.lead_own_group()
-    else:
-        os.setsid()
-    try:
-        request.status.sendall(ipc.encode({"pid": os.getpid()}))
-    except OSError:  # The requester has closed its socket and no longer wants the fork.
-        os._exit(0)
-    forks.close_in_forks(request.status)
-    exit_deadline.set_on_peer_exit(request.status, ORPHAN_EXIT_S)
 
 
 def _run_child(
     request: ForkRequest, settings: WorkerSettings, application: LoadedApplication
 ) -> int:
     socket_fd, table_fd, template_fd = request.descriptors
-    sock = _blocking_socket(socket_fd)
+    sock = blocking_socket(socket_fd)
     names = ipc.receive(sock)
     if names is None:
         return 0
@@ -179,13 +124,7 @@ def _run_isolated(request: ForkRequest, application: LoadedApplication) -> None:
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.close(null)
-    isolated_main.run_job(_blocking_socket(request.descriptors[0]), application.agents)
-
-
-def _blocking_socket(fd: int) -> socket.socket:
-    sock = socket.socket(fileno=fd)
-    sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
-    return sock
+    isolated_main.run_job(blocking_socket(request.descriptors[0]), application.agents)
 
 
 def _exit(code: int, inherited: InheritedState) -> NoReturn:

@@ -46,6 +46,7 @@ def connection():
     yield "connection"
 
 
+IMPORTER = os.getpid()
 agent = Agent("apart")
 loud = Agent("loud", middleware=[Loud()])
 
@@ -114,6 +115,13 @@ def enqueues(ctx: Context) -> str:
 @agent.task(isolation="process")
 async def enqueues_async(ctx: Context) -> str:
     return (await ctx.client.tasks.enqueue("echo")).id
+
+
+@agent.task(isolation="process")
+def start_state() -> dict:
+    import random, coordq
+    return {"template": os.getppid(), "importer": IMPORTER, "pid": os.getpid(),
+            "zone": time.tzname[0], "unique": [random.random(), coordq.new_id()]}
 
 
 @loud.task(isolation="process")
@@ -374,6 +382,62 @@ def test_no_descriptor_or_thread_is_left_open(agent: Agent) -> None:
     before, after = executed(agent, steps)
     assert after <= before
     wait_until(lambda: _our_threads() <= there, what="the threads to end")
+
+
+async def start_state(executor: Executor) -> dict[str, Any]:
+    end = await executor.run(claim_of("start_state"))
+    assert end is not None
+    return dict(json.loads(end.body))
+
+
+def test_tasks_share_an_interpreter_start_but_each_imports_the_application(agent: Agent) -> None:
+    async def steps(executor: Executor) -> list[dict[str, Any]]:
+        return [await start_state(executor), await start_state(executor)]
+
+    first, second = executed(agent, steps)
+
+    assert first["template"] == second["template"] != os.getpid()
+    assert first["importer"] == first["pid"] != second["pid"] == second["importer"]
+    assert set(first["unique"]).isdisjoint(second["unique"])
+    assert not alive(first["template"])
+
+
+def test_a_task_starts_with_the_current_environment(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The time zone is among the variables that a process reads only when it starts."""
+
+    async def steps(executor: Executor) -> list[str]:
+        zones = []
+        for zone in ("AAA1", "BBB2"):
+            monkeypatch.setenv("TZ", zone)
+            zones.append((await start_state(executor))["zone"])
+        return zones
+
+    assert executed(agent, steps) == ["AAA", "BBB"]
+
+
+def test_a_killed_template_is_replaced(agent: Agent) -> None:
+    async def steps(executor: Executor) -> list[int]:
+        killed = (await start_state(executor))["template"]
+        os.kill(killed, signal.SIGKILL)
+        return [killed, (await start_state(executor))["template"]]
+
+    killed, replacement = executed(agent, steps)
+
+    assert killed != replacement
+
+
+def test_an_interpreter_that_cannot_start_fails_the_attempt(
+    agent: Agent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os; os._exit(7)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+
+    end = outcome_of(agent, claim_of("quick"))
+
+    assert end.kind == "retry"
+    assert "code 7" in error_of(end)["message"]
 
 
 TERMINATED_ONCE = """

@@ -249,6 +249,7 @@ async def census() -> dict[str, Any]:
         tracemalloc.start()
     blocks = tracemalloc.take_snapshot().traces
     frames = sys._current_frames()
+    del frames[threading.get_ident()]  # a cycle would keep each snapshot, and add it to the next
     return {
         "memory": [str(block) for block in blocks if 0 <= block.size - SETUP["size"] < 9_000],
         "threads": [

@@ -97,6 +97,8 @@ def test_a_task_leaves_nothing_behind_however_it_ends(
     settings = {"targets": (str(target),), "concurrency": 64, "beat_s": 0.3, "lease_s": lease_s}
     settings["preload"] = preload
     worker = new_worker(**settings, drain_timeout_s=0.1 if way == "deploy" else 60)
+    # The first isolated task starts a template, to which the child keeps descriptors.
+    client.tasks.enqueue("isolated", {"job": "first succeeds ."}).result(timeout=60)
     descriptors = _census(client)["descriptors"]
     neighbour = client.tasks.enqueue("neighbour")
     wait_until((tmp_path / "neighbour.starts").exists)

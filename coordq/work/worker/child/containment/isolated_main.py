@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import json
 import os
 import signal
@@ -43,6 +44,8 @@ from coordq.work.worker.child.containment.thread_pool import ThreadPool
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.startup.loader import load
+from coordq.work.worker.preload.fork_server import ForkServer, blocking_socket
+from coordq.work.worker.preload.lazy_parts import load_library
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -265,9 +268,14 @@ def _change_directory(folder: str) -> None:
 
 
 def main() -> None:
-    """Runs the one task that the worker sends over the inherited socket."""
+    """Serves as the template of `library_template.py`. Each fork runs one task."""
     exit_deadline.set_alarm_on_parent_exit()
-    run_job(socket.socket(fileno=int(sys.argv[1])))
+    load_library()
+    gc.freeze()  # A collection in a fork would make the kernel copy the shared memory.
+    request = ForkServer(socket.socket(fileno=int(sys.argv[1]))).serve()
+    if request is not None:
+        request.begin()
+        run_job(blocking_socket(request.descriptors[0]))
 
 
 def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:

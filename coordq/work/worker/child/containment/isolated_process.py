@@ -3,8 +3,8 @@
 This is for code that leaks, crashes, holds the GIL or must be stoppable at any moment. This module
 is the worker's side, and `isolated_main.py` runs in the new process.
 
-The process is a fresh interpreter, because forking the multithreaded worker is unsafe. With
-`--preload`, it is instead forked from a process that has already imported the application. The new
+Forking the multithreaded worker is unsafe, so the process is forked from a *template* that has only
+imported coordq. With `--preload`, the template has also imported the application. The new
 process loads the application, runs the task with its dependencies and middleware, and sends the
 outcome over a socket. Messages are length-prefixed JSON, never pickle. The process shares the
 worker's stdout and stderr.
@@ -30,7 +30,6 @@ import struct
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import metrics, tracing
@@ -49,13 +48,12 @@ from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.outcomes import Crashed
 from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
+from coordq.work.worker.preload.library_template import LibraryTemplates
 
 if TYPE_CHECKING:
     from coordq.work.replay.context_protocols import ReporterProtocol
     from coordq.work.worker.child.running.execution import Execution
     from coordq.work.worker.ipc import ChildEvent
-
-Process = asyncio.subprocess.Process | ForkedProcess
 
 FRAME_MAX: Final = 256 * 1024 * 1024
 EXIT_S: Final = 2.0
@@ -63,15 +61,6 @@ EXIT_S: Final = 2.0
 REACT_S: Final = 3.0
 """How long a stopped process has to exit or to begin its clean-up steps."""
 LENGTH: Final = struct.Struct(">I")
-_ROOT: Final = str(Path(__file__).resolve().parents[5])
-# The code that starts an isolated process. It adds the worker's copy of coordq to `sys.path`, in
-# case coordq is not installed. It then runs `isolated_main` as `__main__`, so that multiprocessing
-# also imports that module in any processes that it spawns.
-_START: Final = (
-    "import runpy, sys; sys.path.append(sys.argv[2]); "
-    "runpy.run_module('coordq.work.worker.child.containment.isolated_main', None, '__main__', "
-    "alter_sys=True)"
-)
 _log: Final = logging.getLogger("coordq.worker")
 
 
@@ -89,6 +78,7 @@ class Isolation:
         targets: The files or modules from which the worker loaded its agents.
         cwd: The folder in which the process runs, even if a handler has changed the worker's.
         template: With `--preload`, the socket for requesting a fork of the preloaded process.
+        library_templates: Where processes are forked if `template` is missing or has died.
         tell_parent: Sends an event to the worker's parent process; see `ipc.py`.
     """
 
@@ -99,6 +89,7 @@ class Isolation:
     consensus: str | None = None
     cwd: str = field(default_factory=os.getcwd)
     template: socket.socket | None = None
+    library_templates: LibraryTemplates = field(default_factory=LibraryTemplates)
     tell_parent: Callable[[ChildEvent], None] = field(default=lambda _: None)
 
 
@@ -135,7 +126,7 @@ class IsolatedRun:
         ours, theirs = socket.socketpair()
         forks.close_in_forks(ours)
         try:
-            process = await _start(theirs, self.isolation.template)
+            process = await _fork(theirs, self.isolation)
         except BaseException:
             ours.close()
             raise
@@ -170,7 +161,9 @@ class IsolatedRun:
                 self.isolation.tell_parent({"event": "isolated-ended", "pid": process.pid})
             await process.wait()
 
-    async def _listen(self, reader: asyncio.StreamReader, process: Process) -> TaskOutcome | None:  # noqa: C901, PLR0912 - one case for each message
+    async def _listen(  # noqa: C901, PLR0912 - one case for each message
+        self, reader: asyncio.StreamReader, process: ForkedProcess
+    ) -> TaskOutcome | None:
         """Handles the isolated process's messages until it sends the outcome."""
         has_started = False
         while (message := await _receive(reader, process.pid)) is not None:
@@ -209,24 +202,14 @@ class IsolatedRun:
         raise Crashed(exit_code)
 
 
-async def _start(sock: socket.socket, template: socket.socket | None) -> Process:
-    """Starts a process that inherits `sock`.
-
-    With `--preload`, `template` is a socket to the process that has preloaded the application. If
-    that process is alive, it is forked instead of starting a new interpreter.
-    """
-    if template is not None:
+async def _fork(sock: socket.socket, isolation: Isolation) -> ForkedProcess:
+    """Returns a new process that has inherited `sock`."""
+    if isolation.template is not None:
         with contextlib.suppress(OSError):
-            fork = ForkedProcess(template, ISOLATED, [sock.fileno()])
+            fork = ForkedProcess(isolation.template, ISOLATED, [sock.fileno()])
             if await fork.wait_for_start():
                 return fork
-    command = (sys.executable, "-P", "-c", _START, str(sock.fileno()), _ROOT)
-    return await asyncio.create_subprocess_exec(
-        *command,
-        stdin=asyncio.subprocess.DEVNULL,
-        pass_fds=(sock.fileno(),),
-        start_new_session=True,
-    )
+    return await isolation.library_templates.fork(sock)
 
 
 async def _announce_drain(draining: Drain, writer: asyncio.StreamWriter) -> None:

@@ -277,6 +277,7 @@ class Executor:
         await self._middleware.close()
         if self.backend:
             await self.backend.close(self.grace_s)
+        await self._isolation.library_templates.close()
         self._pool.close()
 
     def _all_hooks(self) -> list[Hooks]:
