@@ -259,6 +259,15 @@ def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
     return Call("memory/read", SHARD, args, lambda rows: (len(rows), read_rows(rows)), raw=True)
 
 
+def list_versions(after: bytes) -> Call[dict[bytes, bytes]]:
+    """Maps the next IDs of the entries in Redis to their versions, and parses nothing else."""
+
+    def read_reply(rows: list[Any]) -> dict[bytes, bytes]:
+        return {entry_id: state.partition(b" ")[0] for entry_id, state, _ in rows}
+
+    return Call("memory/list_states", SHARD, (after,), read_reply, raw=True)
+
+
 def read_changes(cursor: str) -> Call[tuple[str, str, list[str]]]:
     """Reads which entries have changed. The reply is (status, next cursor, entry IDs).
 

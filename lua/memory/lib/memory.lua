@@ -46,6 +46,7 @@ local FIELDS = {
   'superseded_by',
   'tags',
 }
+local EXPIRES_AT = 6 -- The position of expires_ms in FIELDS.
 local PATTERN = '^'
   .. string.rep('(%d+) ', NUMBERS)
   .. '([%d.e-]+) (%l+) '
@@ -172,10 +173,22 @@ local function recount(id, old, new)
   count('totals', new.tenant or old.tenant, growth)
 end
 
+-- Returns the values of an entry's FIELDS as strings, and its encoded state. Returns nil if there
+-- is no state, or it is damaged.
+local function read_values(id)
+  local encoded = redis.call('HGET', root .. 'known', id) or ''
+  local values = { string.match(encoded, PATTERN) }
+  if tonumber(values[NUMBERS + 1] or '') then return values, encoded end
+end
+
+local function has_expired(expires_ms)
+  return expires_ms ~= 0 and expires_ms <= now
+end
+
 -- Returns the state of an entry; nil if there is none, or it is damaged.
 function memory.read(id)
-  local values = { string.match(redis.call('HGET', root .. 'known', id) or '', PATTERN) }
-  if not tonumber(values[NUMBERS + 1] or '') then return nil end
+  local values = read_values(id)
+  if not values then return nil end
   local state = {}
   for at, name in ipairs(FIELDS) do
     state[name] = at <= NUMBERS and tonumber(values[at]) or values[at]
@@ -187,7 +200,7 @@ end
 -- Like memory.read, but also returns nil if the entry has expired.
 function memory.live(id)
   local state = memory.read(id)
-  return state and (state.expires_ms == 0 or state.expires_ms > now) and state or nil
+  return state and not has_expired(state.expires_ms) and state or nil
 end
 
 function memory.encode(state)
@@ -300,11 +313,11 @@ end
 -- Returns a memory entry as {id, state, body, vector, embedder}. A field that is not in Redis is
 -- ''.
 function memory.row(id)
-  local state = memory.live(id)
-  if not state then return { id, '', '', '', '' } end
+  local values, encoded = read_values(id)
+  if not values or has_expired(tonumber(values[EXPIRES_AT])) then return { id, '', '', '', '' } end
   local body, vector, embedder =
     unpack(redis.pcall('HMGET', root .. 'entry:' .. id, 'body', 'vector', 'embedder'))
-  return { id, memory.encode(state), body or '', vector or '', embedder or '' }
+  return { id, encoded, body or '', vector or '', embedder or '' }
 end
 
 -- Returns the version at which an entry was forgotten, or 0.

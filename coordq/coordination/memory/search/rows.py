@@ -21,6 +21,7 @@ _RECORD: Final[dict[str, Any]] = {
     "data": dict,
     "expires_ms": (int, None),
 }
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
 def to_row(stored: StoredEntry) -> MemoryRow:
@@ -38,7 +39,7 @@ def to_row(stored: StoredEntry) -> MemoryRow:
         importance=entry.importance,
         agreement=read_consensus(entry).agreement if entry.type == "expert_consensus" else None,
         hidden=entry.superseded_by is not None,
-        record=json.dumps(record, ensure_ascii=False, separators=(",", ":")),
+        record=_ENCODER.encode(record),
         embedder=stored.embedder,
         vector=stored.vector,
     )

@@ -7,6 +7,8 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import batched
+from typing import Final
 
 from coordq.base.clock import redis_now_ms
 from coordq.coordination.memory import calls
@@ -14,11 +16,14 @@ from coordq.coordination.memory.model import StoredEntry
 from coordq.coordination.memory.search.rows import to_row
 from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
-from coordq.coordination.memory.tiers.mover import entries_in_redis
 from coordq.coordination.memory.validation import TIERS
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import Lock, lock_scope
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import as_text
+
+PAGES_AT_ONCE: Final = 10
+"""How many pages are requested together, and then indexed in one transaction."""
 
 
 class WarmIndex:
@@ -70,15 +75,26 @@ class WarmIndex:
     async def _outdated_ids(self) -> list[str]:
         """Returns the IDs of entries added, changed or removed in Redis since the last indexing."""
         held = {key: version for tier in self._versions.values() for key, version in tier.items()}
-        entries = [entry for entry, _ in await entries_in_redis(self._engine)]
-        outdated = [entry.id for entry in entries if held.pop(entry.id, None) != entry.version]
+        outdated = []
+        after = b""
+        while page := await self._engine.run(calls.list_versions(after)):
+            for after, version in page.items():
+                entry_id = as_text(after)
+                if entry_id not in held or b"%d" % held.pop(entry_id) != version:
+                    outdated.append(entry_id)
         return [*held, *outdated]
 
     async def _read(self, ids: list[str]) -> None:
         while ids:
-            amount, page = await self._engine.run(calls.read_page(ids))
-            self._replace(ids[:amount], page)
-            del ids[:amount]
+            asked = list(batched(ids[: PAGES_AT_ONCE * calls.PAGE], calls.PAGE, strict=False))
+            replies = await self._engine.run_many(map(calls.read_page, asked))
+            read: list[str] = []
+            unread: list[str] = []  # A reply stops early if its entries are large.
+            for page_ids, (amount, _) in zip(asked, replies, strict=True):
+                read += page_ids[:amount]
+                unread += page_ids[amount:]
+            self._replace(read, [stored for _, page in replies for stored in page])
+            ids[: len(read) + len(unread)] = unread
 
     def _replace(self, ids: Sequence[str], page: Sequence[StoredEntry]) -> None:
         for tier, versions in self._versions.items():

@@ -111,12 +111,9 @@ class SQLiteStore:
             return str(db.execute("SELECT identity FROM store").fetchone()[0])
 
     def put(self, rows: Iterable[MemoryRow]) -> None:
+        newest = {row.id: row for row in sorted(rows, key=lambda row: row.version)}
         with self._transaction("IMMEDIATE") as db:
-            stored = {n: row for row in rows if (n := _put(db, row))}
-            # Index all rows in one batch. Running other statements in between would make FTS5 write
-            # a separate index segment for each row.
-            terms = ((n, indexed_terms(stored[n])) for n in sorted(stored))
-            db.executemany("REPLACE INTO words (rowid, terms) VALUES (?, ?)", terms)
+            _put(db, newest)
 
     def get(self, ids: Iterable[str]) -> dict[str, MemoryRow]:
         with self._transaction() as db:
@@ -345,34 +342,41 @@ def _use_write_ahead_log(db: sqlite3.Connection) -> None:
             return
 
 
-def _put(db: sqlite3.Connection, row: MemoryRow) -> int:
-    """Stores a row without indexing its words, and returns the row number.
-
-    Stores nothing and returns 0 if this version was forgotten, or a newer version is stored.
-    """
-    forgotten = "SELECT 1 FROM tombstones WHERE id = ? AND version >= ?"
-    if db.execute(forgotten, [row.id, row.version]).fetchone():
-        return 0
-    stored = db.execute(
-        "SELECT n, version, embedder, vector_key, text FROM entries LEFT JOIN bodies USING (n) "
-        "WHERE id = ?",
-        [row.id],
-    ).fetchone()
-    n, version, embedder, vector_key, text = stored or (None, row.version, "", None, row.text)
-    if version > row.version:
-        return 0
-    tags = _SEPARATOR.join(("", *row.tags, ""))
-    filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement, row.hidden)
-    # The row keeps its vector. REPLACE deletes the old row, but does not fire the trigger
+def _put(db: sqlite3.Connection, rows: Mapping[str, MemoryRow]) -> None:
+    """Stores each row, unless its version was forgotten or a newer version is stored."""
+    ids = [json.dumps([*rows])]
+    forgotten = dict(db.execute(f"SELECT id, version FROM tombstones WHERE id {_IN}", ids))
+    columns = "id, n, version, embedder, vector_key, text"
+    found = db.execute(
+        f"SELECT {columns} FROM entries LEFT JOIN bodies USING (n) WHERE id {_IN}", ids
+    )
+    stored = {row_id: values for row_id, *values in found}
+    (last,) = db.execute("SELECT coalesce(max(n), 0) FROM entries").fetchone()
+    accepted: dict[int, MemoryRow] = {}
+    entries = []
+    needs_vector = []
+    for new_n, row in enumerate(rows.values(), last + 1):
+        as_new = (new_n, row.version, "", None, row.text)
+        n, version, embedder, vector_key, text = stored.get(row.id, as_new)
+        if version > row.version or forgotten.get(row.id, -1) >= row.version:
+            continue
+        accepted[n] = row
+        tags = _SEPARATOR.join(("", *row.tags, ""))
+        filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement)
+        entries.append((n, row.id, row.version, *filtered, row.hidden, embedder, vector_key))
+        if row.vector or text != row.text:
+            needs_vector.append(row)
+    # A row keeps its vector. REPLACE deletes the old row, but does not fire the trigger
     # `delete_parts`, which would delete the vector too.
-    n = db.execute(
-        "REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        [n, row.id, row.version, *filtered, embedder, vector_key],
-    ).lastrowid
-    db.execute("REPLACE INTO bodies VALUES (?, ?, ?)", [n, row.text, row.record])
-    if row.vector or text != row.text:
+    db.executemany("REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", entries)
+    bodies = ((n, row.text, row.record) for n, row in accepted.items())
+    db.executemany("REPLACE INTO bodies VALUES (?, ?, ?)", bodies)
+    for row in needs_vector:
         _set_vector(db, row.id, row.embedder if row.vector else "", row.vector)
-    return int(n or 0)
+    # Index the rows in order and with no other statement in between. Otherwise FTS5 would write a
+    # separate index segment for each row.
+    terms = ((n, indexed_terms(accepted[n])) for n in sorted(accepted))
+    db.executemany("REPLACE INTO words (rowid, terms) VALUES (?, ?)", terms)
 
 
 def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: bytes) -> None:
