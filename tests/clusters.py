@@ -118,6 +118,15 @@ class Cluster(Startable):
         """Move a hash slot with its keys, as `redis-cli --cluster reshard` does."""
         with HashSlotMigration(self, hash_slot, target) as move:
             move.send_keys()
+        # The next move must outbid this one, so its target has to know this one's epoch.
+        wait_until(self._agree_on_epochs, what="the primaries to know each other's epochs")
+
+    def _agree_on_epochs(self) -> bool:
+        def epochs(node: Server) -> frozenset[tuple[bytes, bytes]]:
+            rows = map(bytes.split, node.ask("CLUSTER", "NODES").splitlines())
+            return frozenset((row[0], row[6]) for row in rows if b"master" in row[2])
+
+        return len(set(map(epochs, self.primaries))) == 1
 
 
 class HashSlotMigration:
