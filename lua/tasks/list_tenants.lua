@@ -3,7 +3,7 @@ tasks/list_tenants: returns the weights, started tasks and backlogs of tenants, 
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  tenant    the tenant to read, or "" for all
+ARGV[1]  tenants   the tenants to read, separated by spaces, or "" for all
 ARGV[2]  due_max   how many timers (members of ZSET due) to examine when counting scheduled tasks
 ARGV[3]  cursor    "" to begin, then the cursor from the previous reply
 
@@ -21,7 +21,10 @@ Returns  {cursor, rows}. `cursor` is "" after the last page. `rows` is a flat li
 --- @import load_record, option from tasks/lib/record
 --- @import tasks/lib/tenant_fairness as fairness
 
-local only = ARG.tenant
+local only = ARG.tenants ~= '' and {}
+for tenant in string.gmatch(ARG.tenants, '%S+') do
+  only[tenant] = true
+end
 local state = read_cursor(ARG.cursor)
 local rows = {}
 state.tenants = state.tenants or {}
@@ -37,11 +40,15 @@ local function row_of(tenant)
 end
 
 -- Calls `each` for the tenants in `key`, like scan_members in lib/pages. If the script was asked
--- about a single tenant, skips the scan and calls `each` for that tenant only.
+-- about certain tenants, skips the scan and calls `each` for those.
 local function scan_tenants(command, key, inner, each)
-  if only == '' then return scan_members(command, key, inner, each) end
-  if not inner.cursor then each(only) end
+  if not only then return scan_members(command, key, inner, each) end
+  if inner.cursor or redis.call('EXISTS', key) == 0 then return end
   inner.cursor = '0'
+  for tenant in pairs(only) do
+    each(tenant)
+    spend_work(1)
+  end
 end
 
 -- Adds the weights and backlogs of one queue to the rows. Returns true if the work budget has run
@@ -85,7 +92,7 @@ local function add_scheduled()
     for _, id in ipairs(members) do
       local task = #id == LENGTH.ID and load_record(id)
       local tenant = task and task.state == STATE.SCHEDULED and option(task, OPTION.TENANT)
-      if tenant and (only == '' or tenant == only) then
+      if tenant and (not only or only[tenant]) then
         row_of(tenant).scheduled = row_of(tenant).scheduled + 1
       end
     end

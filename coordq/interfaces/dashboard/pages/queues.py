@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from coordq.base.wording import pluralize
-from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Slice, Visit
 from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
 
 
@@ -21,8 +21,18 @@ def _queues(visit: Visit) -> Context:
     return {
         "queues": visit.slice(queues),
         "limits": visit.slice(visit.shared(client.limits.list), "limits"),
-        "tenants": visit.slice(visit.shared(client.tenants.list), "tenants"),
+        "tenants": _tenants(visit),
     }
+
+
+def _tenants(visit: Visit) -> Slice[Any]:
+    """Counts the backlogs of only the tenants that are shown."""
+    tenants = visit.client.tenants
+    page = visit.slice(visit.shared(tenants._read_names), "tenants")  # noqa: SLF001 - internal API
+    if not page.rows:
+        return page
+    rows: Any = visit.shared(tenants._read_tenants, *page.rows, scheduled=False)  # noqa: SLF001 - internal API
+    return replace(page, rows=rows)
 
 
 def _pause(visit: Visit) -> str:

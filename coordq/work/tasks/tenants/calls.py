@@ -59,9 +59,11 @@ def _read(reply: Any) -> list[TenantView]:
     return merge_tenants(tenants)
 
 
-def list_tenants(shard: int, *, name: str = "", scheduled: bool = False) -> Call[list[TenantView]]:
-    """Lists the tenants of a shard, or only `name`. Counting `scheduled` tasks takes longer."""
-    return paged("tasks/list_tenants", shard, (name, DUE_MAX if scheduled else 0), _read)
+def list_tenants(
+    shard: int, *, names: Iterable[str] = (), scheduled: bool = False
+) -> Call[list[TenantView]]:
+    """Lists a shard's tenants, or only some `names`. Counting `scheduled` tasks takes longer."""
+    return paged("tasks/list_tenants", shard, (" ".join(names), DUE_MAX if scheduled else 0), _read)
 
 
 def set_tenant_weight(

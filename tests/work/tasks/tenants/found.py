@@ -10,5 +10,5 @@ from tests.work.shard_client import ShardClient
 
 def find_tenant(shard: ShardClient, name: str) -> Any:
     """The tenant's `TenantView`, or None."""
-    tenants = shard.run(calls.list_tenants(0, name=name))
+    tenants = shard.run(calls.list_tenants(0, names=[name]))
     return tenants[0] if tenants else None

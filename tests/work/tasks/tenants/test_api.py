@@ -123,3 +123,14 @@ def test_a_tenant_with_only_scheduled_tasks_is_listed(client: coordq.Client) -> 
     client.tasks.enqueue_many([("job", {}, options)] * 300)
 
     assert client.tenants.list() == [TenantView("acme", 1, 0, 0, scheduled=300)]
+
+
+def test_some_tenants_are_read_without_the_others(client: coordq.Client) -> None:
+    """The dashboard reads one page of them."""
+    for number, tenant in enumerate(("a", "b", "c"), 1):
+        client.tasks.enqueue_many([("job", {})] * number, tenant=tenant, queue=f"q{number % 2}")
+    client.tasks.enqueue("job", tenant="a", queue="q0")
+
+    assert client.tenants._read_names() == ["a", "b", "c"]
+    some = client.tenants._read_tenants("a", "c", "unknown", scheduled=False)
+    assert [(one.name, one.backlog) for one in some] == [("a", 2), ("c", 3)]

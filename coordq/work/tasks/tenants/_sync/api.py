@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Self
 from coordq.base import features
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
+from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine._sync.scan import scan_pairs
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
@@ -39,9 +41,18 @@ class TenantsAPI(APIBase):
         """Returns the tenants with a weight or with recent or scheduled tasks, sorted by name."""
         return self._read_tenants()
 
-    def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
-        parts = self._engine.run_on_shards(calls.list_tenants, name=name, scheduled=True)
+    def _read_tenants(self, *names: str, scheduled: bool = True) -> builtins.list[TenantView]:
+        engine = self._engine
+        parts = engine.run_on_shards(calls.list_tenants, names=names, scheduled=scheduled)
         return calls.merge_tenants(chain(*parts))
+
+    def _read_names(self) -> builtins.list[str]:
+        """Returns the sorted names of the tenants with a weight, or with ready or recent tasks."""
+        names: set[str] = set()
+        for shard in range(self._engine.shards):
+            key = keys.tenants(keys.root(self._engine.namespace, shard))
+            names.update(scan_pairs(self._engine, shard, "HSCAN", key))
+        return sorted(names)
 
     def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
