@@ -71,6 +71,7 @@ coordq/fleet/bus/calls/receive.py builds the arguments and parses the reply by p
 --- @import read_events from bus/lib/event_messages
 --- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
 --- @import write_counters from bus/lib/group
+--- @import find_idle_groups from bus/lib/idle_groups
 --- @import add_expiring_marker from bus/lib/listener_delivery
 --- @import read_unread from bus/lib/read_unread
 --- @import refresh, routes_with_messages from bus/lib/receiver
@@ -173,15 +174,21 @@ local function settle_all(receiver, cursor)
 end
 
 -- Prepares to read from the named consumer groups. Returns a state table for each existing group
--- (an "inbox", see bus/lib/receiver), and the names of the groups that do not exist.
-local function open_inboxes(receiver, group_names)
+-- (an "inbox", see bus/lib/receiver), the names of the groups that do not exist, and whether any
+-- group was left out. With `skips_idle`, groups that have nothing to deliver may be left out.
+local function open_inboxes(receiver, group_names, skips_idle)
   local WANT_MAX = 500
   local PREFETCH_MS = 100
   local inboxes = {}
   local missing = {}
-  local next_limits = string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
+  local names = {}
   for name in string.gmatch(group_names, '[^ ]+') do
-    local settings = get_group_settings(name)
+    names[#names + 1] = name
+  end
+  local idle = skips_idle and find_idle_groups(names) or {}
+  local next_limits = string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
+  for _, name in ipairs(names) do
+    local settings = not idle[name] and get_group_settings(name)
     local want, route_limits = next_limits()
     if settings then
       if receiver.prefetches then settings.visibility = settings.visibility + PREFETCH_MS end
@@ -193,20 +200,25 @@ local function open_inboxes(receiver, group_names)
         is_wanted = want ~= '0',
         route_limits = route_limits or '',
       }
-    else
+    elseif not idle[name] then
       missing[#missing + 1] = name
     end
   end
-  return inboxes, missing
+  return inboxes, missing, next(idle) ~= nil
 end
 
--- Records the consumer's heartbeat. If the consumer has just started, any messages still held under
--- its name become due for redelivery.
-local function record_heartbeat(receiver, inboxes)
+-- Records the consumer's heartbeat. Returns whether the consumer has just started, or is unknown.
+local function record_heartbeat(receiver)
+  local key = KEYS[1] .. 'bus:consumer-heartbeats'
+  return redis.call('ZADD', key, now_text, receiver.consumer) == 1 or receiver.joins
+end
+
+-- Registers the consumer with its groups. If the consumer is new, any messages still held under its
+-- name become due for redelivery.
+local function register_consumer(receiver, inboxes, is_new)
   local ALL_IDLE = 500
   local consumer = receiver.consumer
-  local is_new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', now_text, consumer) == 1
-  if is_new or receiver.joins then
+  if is_new then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
     for _, inbox in ipairs(inboxes) do
       release_previous(receiver, inbox.name)
@@ -270,13 +282,13 @@ end
 --
 -- If a publisher has not yet notified all groups of a message, this function first notifies some
 -- more of them (see bus/lib/announcement). Returns true if such notifications may bring this
--- consumer more messages.
-local function receive_all(receiver, inboxes, has_many_groups)
+-- consumer more messages. `has_other_groups` says whether it has groups that are not in `inboxes`.
+local function receive_all(receiver, inboxes, has_other_groups)
   local more = false
   local announcements = receiver.room > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements')
   if announcements and #announcements > 0 then
     local is_done = continue_announcement(announcements[1])
-    more = not is_done or #announcements > 1 or has_many_groups
+    more = not is_done or #announcements > 1 or has_other_groups
     set_work_left(math.max(work_left(), 100)) -- Keep some budget for this consumer's messages.
   end
   local busy = {}
@@ -377,9 +389,12 @@ if cursor ~= '' then
 end
 
 receiver.limits = selection.limits
-local inboxes, missing = open_inboxes(receiver, selection.names)
-record_heartbeat(receiver, inboxes)
-local more_announced = receive_all(receiver, inboxes, has_many_groups)
+local is_new = record_heartbeat(receiver)
+-- A new consumer must register with its idle groups too, and a selection has no idle groups.
+local skips_idle = receiver.is_worker and not is_new and not has_many_groups
+local inboxes, missing, has_skipped = open_inboxes(receiver, selection.names, skips_idle)
+register_consumer(receiver, inboxes, is_new)
+local more_announced = receive_all(receiver, inboxes, has_many_groups or has_skipped)
 if interrupt == '1' then add_expiring_marker('|' .. ARG.consumer) end
 write_channels()
 write_counters()

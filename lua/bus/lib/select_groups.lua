@@ -13,6 +13,7 @@ search, as JSON:
 --- @import now from lib/clock
 --- @import spend_work, work_left from lib/work
 --- @import add_markers, get_group_settings from bus/lib/group
+--- @import exists_without_events, find_idle_groups from bus/lib/idle_groups
 --- @import refresh, routes_with_messages from bus/lib/receiver
 
 local CRITICAL = 1
@@ -25,9 +26,8 @@ local ALWAYS = 5
 -- consumer now, returns nil and the time of its next redelivery, if any. `line` says how many of
 -- the group's messages a worker accepts (see `limits` in bus/lib/receiver), or is "".
 local function urgency_of(group, line)
-  local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group) or ''
-  local exists_without_events = string.find(settings, '^%d+ %d+ %d %d %d+ 0')
-  if not exists_without_events then return ALWAYS end
+  local stored_settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
+  if not exists_without_events(stored_settings) then return ALWAYS end
   local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
   local held_key = KEYS[1] .. 'bus:in-flight:' .. group
   if redis.call('EXISTS', unread_key, held_key) == 0 then return nil end
@@ -63,23 +63,35 @@ local function leave_out(state, group)
   add_markers(group, 1)
 end
 
+-- Adds the group at state.at to state.found, if it has messages for this consumer.
+local function rank_group(state, group, line, groups_max)
+  local urgency, due = urgency_of(group, line)
+  if urgency == ALWAYS or (urgency and #state.found[urgency] < groups_max) then
+    table.insert(state.found[urgency], state.at)
+  elseif urgency then
+    leave_out(state, group)
+  end
+  if due then state.due = math.min(math.floor(due), state.due or math.huge) end
+  spend_work(2)
+end
+
 -- Sorts groups into state.found by urgency, until the work budget runs out.
 local function rank_groups(state, names, lines, groups_max, on_join)
+  local GROUPS_PER_SEARCH = 64
+  local idle
+  local searched_until = 0
   while state.at <= #names and work_left() > 0 do
     local group = names[state.at]
+    if state.at > searched_until then
+      searched_until = math.min(state.at + GROUPS_PER_SEARCH - 1, #names)
+      idle = find_idle_groups({ unpack(names, state.at, searched_until) })
+    end
     if on_join then
       if get_group_settings(group) then on_join(group) end
       spend_work(5)
     end
-    local urgency, due = urgency_of(group, lines[state.at] or '')
-    if urgency == ALWAYS or (urgency and #state.found[urgency] < groups_max) then
-      table.insert(state.found[urgency], state.at)
-    elseif urgency then
-      leave_out(state, group)
-    end
-    if due then state.due = math.min(math.floor(due), state.due or math.huge) end
+    if not idle[group] then rank_group(state, group, lines[state.at] or '', groups_max) end
     state.at = state.at + 1
-    spend_work(2)
   end
 end
 
