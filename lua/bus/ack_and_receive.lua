@@ -56,6 +56,9 @@ consumer has got the entry by now. Any other settlement is ignored unless the co
 the entry from the same delivery. Messages are delivered in this order: critical, redelivered,
 normal, low priority. Streams of one lane take turns.
 
+In a session or an ordered group, an acknowledgement makes the next entry available. The same call
+can deliver that entry. If it does not, it wakes an idle consumer.
+
 A consumer that prefetches gets 100 ms more visibility timeout. The first delivery of a prefetched
 message counts towards the group's delivery limit immediately, unless that limit is 1. Any other
 prefetched delivery has a negative `attempt`. It only counts once bus/start_deliveries reports that
@@ -91,6 +94,20 @@ local function select_urgent_groups(...)
   return select_groups(...)
 end
 
+-- The {group, stream} of each session or ordered stream whose next entry has become available
+-- through an acknowledgement in this call. No consumer has been woken for these entries yet.
+local unblocked = {}
+
+-- Wakes a consumer for each unblocked stream that this call has not read itself.
+local function wake_for_unblocked()
+  for _, pair in ipairs(unblocked) do
+    local group, stream = unpack(pair)
+    if redis.call('ZSCORE', KEYS[1] .. 'bus:unread-index:' .. group, stream) then
+      add_markers(group, 1)
+    end
+  end
+end
+
 -- Acknowledges stream entries for a group. Normally all of them are still pending. If XACK reports
 -- fewer, the entries that are no longer in flight are skipped, so that no entry is counted twice.
 local function acknowledge(group, stream, ids, sizes, total)
@@ -114,7 +131,10 @@ local function acknowledge(group, stream, ids, sizes, total)
     sizes = table.concat(held_sizes, ' ')
     total = nil
   end
-  release_messages(group, stream, ids, sizes, total)
+  local NO_WAKEUPS = 0
+  if release_messages(group, stream, ids, sizes, total, NO_WAKEUPS) then
+    unblocked[#unblocked + 1] = { group, stream }
+  end
   change_counter(group, 'handled', #ids)
 end
 
@@ -383,6 +403,7 @@ if has_many_groups and is_selecting then
   cursor, selection = select_urgent_groups(group_names, limits, cursor, GROUPS_MAX, on_join)
 end
 if cursor ~= '' then
+  wake_for_unblocked()
   write_channels()
   write_counters()
   return { cursor }
@@ -396,6 +417,7 @@ local inboxes, missing, has_skipped = open_inboxes(receiver, selection.names, sk
 register_consumer(receiver, inboxes, is_new)
 local more_announced = receive_all(receiver, inboxes, has_many_groups or has_skipped)
 if interrupt == '1' then add_expiring_marker('|' .. ARG.consumer) end
+wake_for_unblocked()
 write_channels()
 write_counters()
 return make_reply(receiver, inboxes, missing, selection.due, selection.more or more_announced)

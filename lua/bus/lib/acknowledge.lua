@@ -48,8 +48,10 @@ local function may_have_next_turn(group, stream, id)
 end
 
 -- Removes entries from a group's in-flight records after XACK. `sizes` and `total` are passed to
--- remove_acknowledged.
-local function release_messages(group, stream, ids, sizes, total)
+-- remove_acknowledged. Returns true if this makes the next entry of a session or of an ordered
+-- group available. `wakeups` is the number of consumers to wake for that entry, by default 1.
+local function release_messages(group, stream, ids, sizes, total, wakeups)
+  wakeups = wakeups or 1
   local members = {}
   local prefix = stream .. ' '
   for i = 1, #ids do
@@ -58,15 +60,14 @@ local function release_messages(group, stream, ids, sizes, total)
   redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, unpack(members))
   local notes = KEYS[1] .. 'bus:delivery-notes:' .. group
   if redis.call('EXISTS', notes) == 1 then redis.call('HDEL', notes, unpack(members)) end
-  if string.sub(stream, 1, 1) == LANE.EVENTS then return end
+  if string.sub(stream, 1, 1) == LANE.EVENTS then return false end
   if is_session(stream) then
-    if may_have_next_turn(group, stream, ids[1]) then mark_unread(group, stream, 1) end
-    return
+    return may_have_next_turn(group, stream, ids[1]) and mark_unread(group, stream, wakeups)
   end
   remove_acknowledged(group, stream, ids, sizes, total)
   local settings = get_group_settings(group)
   -- An ordered group gets one entry at a time. This entry is done, so make the next one available.
-  if settings and settings.ordered then mark_unread(group, stream, 1) end
+  return settings and settings.ordered and mark_unread(group, stream, wakeups)
 end
 
 -- Tells a session that one of its participants has failed to handle a turn.

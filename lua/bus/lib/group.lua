@@ -69,12 +69,22 @@ local function add_markers(group, amount)
   redis.call('ZADD', key, unpack(markers, 1, math.min(2 * amount, #markers)))
 end
 
+-- Returns whether a stream is a session in which the group has a turn that is not settled yet.
+local function has_pending_turn(group, stream)
+  if string.sub(stream, 2, 2) ~= CHANNEL.SESSION then return false end
+  local pending = redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)
+  return not pending.err and pending[1] > 0
+end
+
 -- Adds a stream to a group's index of streams with unread messages. If the stream was not in the
--- index yet, wakes up to `amount` idle consumers.
+-- index yet, wakes up to `amount` idle consumers and returns true.
 local function mark_unread(group, stream, amount)
+  -- A woken consumer would get nothing. Settling the pending turn marks the session as unread.
+  if amount > 0 and has_pending_turn(group, stream) then return false end
   local key = KEYS[1] .. 'bus:unread-index:' .. group
   local is_new = redis.call('ZADD', key, 'NX', unread_rank(stream), stream) == 1
-  if is_new then add_markers(group, amount) end
+  if is_new and amount > 0 then add_markers(group, amount) end
+  return is_new
 end
 
 local function change_counter(group, field, by)

@@ -78,12 +78,14 @@ local function read_stream(receiver, group, settings, stream, amount)
     entries = read and not read.err and read[1] and read[1][2] or {}
     record_read(group, stream, entries)
   end
-  if #entries < amount or in_session then
+  local is_exhausted = #entries < amount
+  entries = skip_broadcasts_for_others(group, stream, entries)
+  -- An ordered stream has nothing more to deliver until this entry is settled.
+  if is_exhausted or in_session or (settings.ordered and #entries > 0) then
     redis.call('ZREM', unread_key, stream)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
   end
-  entries = skip_broadcasts_for_others(group, stream, entries)
   entries = drop_expired(group, stream, entries)
   if #entries == 0 then return end
   hold_entries(receiver, group, settings, stream, entries)

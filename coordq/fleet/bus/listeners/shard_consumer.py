@@ -5,8 +5,9 @@ the consumer *holds* the entry, and must extend its visibility timeout to preven
 
 Each call to Redis settles the finished messages and fetches new messages in one round trip.
 Settlements that accumulate during a call are sent with the next call, so they are immediate when
-idle and batched under load. When there is nothing to fetch, a `WakeupWaiter` blocks on a second
-connection until a message is published.
+idle and batched under load. The ack of an ordered message or a session turn also fetches the next
+one. When there is nothing to fetch, a `WakeupWaiter` blocks on a second connection until a message
+is published.
 
 `MessageConsumer` has one `ShardConsumer` for each shard.
 """
@@ -25,7 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, SharedConnection
 from coordq.engine.call import Call
-from coordq.engine.codes import SETTLEMENT
+from coordq.engine.codes import CHANNEL, SETTLEMENT
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
 from coordq.fleet.bus.calls.receive import (
@@ -92,6 +93,7 @@ class ShardConsumer:
         self._engine = engine
         self._name = name
         self._groups = {version.group: version for version in groups.versions}
+        self._ordered_groups = {group.name for group in groups.settings if group.ordered}
         self._room_of = room_of
         self._adopt_max_deliveries = groups.adopt_max_deliveries
         self.limits: ListenerLimits = {}
@@ -175,6 +177,9 @@ class ShardConsumer:
         if action != SETTLEMENT.ACK:
             # Any action other than an ack may schedule a redelivery. Request a fetch, because its
             # reply tells us when the next redelivery is due.
+            self._fetch_wanted = True
+        elif received.group in self._ordered_groups or received.place[1:2] == CHANNEL.SESSION:
+            # This ack makes the stream's next entry available, so fetch it in the same call.
             self._fetch_wanted = True
         self._wakeup.set()
 
