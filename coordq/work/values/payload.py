@@ -13,6 +13,7 @@ from pydantic_core import to_json
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidArguments, too_large
 from coordq.work.values.blob_reference import INLINE_MAX
+from coordq.work.values.plain_json import is_plain_json
 
 PAYLOAD_MAX: Final = INLINE_MAX
 """The maximum size of a task's arguments or result in Redis, in bytes of JSON."""
@@ -85,6 +86,10 @@ def why_not_json(path: str, value: Any, *, allow_models: bool = False) -> str:
         path: The name of the value in the returned message.
         allow_models: Whether to accept models and dataclasses without checking their fields.
     """
+    return "" if is_plain_json(value) else _find_problem(path, value, allow_models=allow_models)
+
+
+def _find_problem(path: str, value: Any, *, allow_models: bool) -> str:
     stack = [(path, value, 1)]
     values_left = VALUES_MAX
     seen: set[int] = set()

@@ -25,7 +25,7 @@ MASKED: Final = (
     "it is a secret, which only an argument with the hint SecretStr can carry. Other values are "
     "shown as plain text: send the name of the secret, or reveal it with a serializer"
 )
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _SEQUENCES: Final = (list, tuple, deque)
 
 
@@ -179,7 +179,7 @@ def _unset_fields(value: Any) -> dict[Any, Any]:
     excluded: dict[Any, Any] = {
         key: inner
         for key, part in parts.items()
-        if type(part) not in _SCALARS and (inner := _unset_fields(part))
+        if type(part) not in SCALARS and (inner := _unset_fields(part))
     }
     if _is_partial_update(value.__class__):
         unset = parts.keys() - value.model_fields_set
@@ -221,10 +221,14 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
     names = field_names(value.__class__)
     if names is not None:
         fields = {name: getattr(value, name, None) for name in names}
-        return fields | (getattr(value, "__pydantic_extra__", None) or {})
+        return fields | (_extra_fields(value) or {})
     if isinstance(value, _SEQUENCES):
         return dict(enumerate(value))
     return value if isinstance(value, Mapping) else None
+
+
+def _extra_fields(value: Any) -> dict[str, Any] | None:
+    return getattr(value, "__pydantic_extra__", None)
 
 
 @lru_cache(maxsize=1024)
@@ -244,6 +248,9 @@ def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool
         objects_only: Compare only the models and dataclasses within `sent`. They are already valid,
             so validation should not change them.
     """
+    if names := _shared_fields(sent, received):
+        _compare_fields(sent, received, names, location)
+        return
     sent_parts = parts_of(sent)
     if sent_parts is None:
         _compare_single(sent, received, location, converted=objects_only)
@@ -265,10 +272,28 @@ def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool
             raise ValueChanged(location, _describe(sent, received))
         return
     for key, part in sent_parts.items():
-        if type(part) not in _SCALARS or part != received_parts[key]:
+        if type(part) not in SCALARS or part != received_parts[key]:
             _compare(part, received_parts[key], (*location, key), objects_only=objects_only)
     if is_object:
         _compare_private(sent, received, location)
+
+
+def _shared_fields(sent: Any, received: Any) -> tuple[str, ...] | None:
+    """Returns the field names of two objects of the same class, unless one has extra fields."""
+    names = field_names(sent.__class__)
+    if not names or sent.__class__ is not received.__class__:
+        return None
+    return None if _extra_fields(sent) or _extra_fields(received) else names
+
+
+def _compare_fields(sent: Any, received: Any, names: tuple[str, ...], location: Location) -> None:
+    """Compares two objects of the same class. This is the usual case, so it copies nothing."""
+    for name in names:
+        part = getattr(sent, name, None)
+        received_part = getattr(received, name, None)
+        if type(part) not in SCALARS or part != received_part:
+            _compare(part, received_part, (*location, name))
+    _compare_private(sent, received, location)
 
 
 def _compare_single(sent: Any, received: Any, location: Location, *, converted: bool) -> None:

@@ -24,6 +24,7 @@ from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.values.numeric_dates import reject_numeric_dates
 from coordq.work.values.payload import DEPTH_MAX
+from coordq.work.values.plain_json import is_plain_json
 from coordq.work.values.portable_schema import portable_schema
 from coordq.work.values.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.values.secret_arguments import unmask
@@ -51,6 +52,8 @@ CONFIG: Final = {
     "ser_json_inf_nan": "constants",
 }
 _JSON_TYPES: Final = (str, int, float, NoneType, dict, list, tuple)
+_SCALARS: Final = (str, int, float)
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
 _MASK: Final = b'"**********"'
 """What pydantic writes in place of a secret."""
 
@@ -73,6 +76,11 @@ def check_json(value: object, *, exact: bool) -> None:
     Args:
         exact: Reject all non-JSON types. Use this when no type hint will restore the value.
     """
+    if not is_plain_json(value, None if exact else _check_value):
+        _check_in_detail(value, exact=exact)
+
+
+def _check_in_detail(value: object, *, exact: bool) -> None:
     other_type: type | None = None
     stack = [(value, 1)]
     repeats_left = VALUES_MAX
@@ -102,17 +110,17 @@ def check_json(value: object, *, exact: bool) -> None:
         )
 
 
-def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
+def _check_value(item: object, *, exact: bool = False) -> Collection[object] | None:
     """Validates one value, and returns its children, or None if it is not a container."""
     if item is None or item is True or item is False:
         return None
-    if isinstance(item, str | int | float):
+    if isinstance(item, _SCALARS):
         _check_scalar(item)
         return None
     if isinstance(item, dict):
         _check_keys(item, exact=exact)
         return item.values()
-    if isinstance(item, list | tuple | set | frozenset):
+    if isinstance(item, _COLLECTIONS):
         return item
     if exact and isinstance(item, bytes | bytearray | memoryview):
         raise NotJSONSerializable(
@@ -497,7 +505,7 @@ def holds_secret(value: object) -> bool:
     """Returns whether a value is or contains one of pydantic's secrets."""
     if is_secret(value):
         return True
-    inner = _check_value(value, exact=False) or ()
+    inner = _check_value(value) or ()
     return any(map(holds_secret, inner))
 
 

@@ -16,13 +16,13 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
-from itertools import cycle
+from itertools import cycle, filterfalse
 from typing import Any, Final
 
 from coordq.base.json_fields import dump_json, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.work.values.headers import DETAILS_HEADER, check_headers
-from coordq.work.values.round_trip import field_names, parts_of
+from coordq.work.values.round_trip import SCALARS, field_names, parts_of
 
 WHOLE: Final = ""
 """The name for the body of a message. Its fields count as arguments, as they do for a listener."""
@@ -129,9 +129,7 @@ def _detail_of(value: Any) -> str:
     if isinstance(value, datetime):
         # zoneinfo calls the name of a zone `key`, and pytz calls it `zone`.
         return getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None) or ""
-    return ",".join(
-        name for name in value.__pydantic_fields__ if name not in value.model_fields_set
-    )
+    return ",".join(filterfalse(value.model_fields_set.__contains__, value.__pydantic_fields__))
 
 
 def _may_be_default(model: Any, name: str) -> bool:
@@ -156,6 +154,8 @@ def _replace(value: Any, place: str, change: Callable[[str, Any], Any]) -> Any:
     has_arguments = place == WHOLE and (is_object or isinstance(value, Mapping))
     argument, _, _ = place.partition(".")
     for key, part in (parts_of(value) or {}).items():
+        if type(part) in SCALARS:
+            continue
         inner = f"{argument}.{key}" if is_object else place
         new = _replace(part, str(key) if has_arguments else inner, change)
         if new is part:
