@@ -228,8 +228,13 @@ local function open_inboxes(receiver, group_names, skips_idle)
 end
 
 -- Records the consumer's heartbeat. Returns whether the consumer has just started, or is unknown.
-local function record_heartbeat(receiver)
+local function record_heartbeat(receiver, group_names)
   local key = KEYS[1] .. 'bus:consumer-heartbeats'
+  if receiver.is_worker and group_names == '' then
+    -- An unknown worker stays unknown until a call names the groups that it has to register with.
+    redis.call('ZADD', key, 'XX', now_text, receiver.consumer)
+    return false
+  end
   return redis.call('ZADD', key, now_text, receiver.consumer) == 1 or receiver.joins
 end
 
@@ -410,7 +415,7 @@ if cursor ~= '' then
 end
 
 receiver.limits = selection.limits
-local is_new = record_heartbeat(receiver)
+local is_new = record_heartbeat(receiver, group_names)
 -- A new consumer must register with its idle groups too, and a selection has no idle groups.
 local skips_idle = receiver.is_worker and not is_new and not has_many_groups
 local inboxes, missing, has_skipped = open_inboxes(receiver, selection.names, skips_idle)

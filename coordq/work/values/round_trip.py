@@ -221,7 +221,8 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
     names = field_names(value.__class__)
     if names is not None:
         fields = {name: getattr(value, name, None) for name in names}
-        return fields | (_extra_fields(value) or {})
+        extra = _extra_fields(value)
+        return fields | extra if extra else fields
     if isinstance(value, _SEQUENCES):
         return dict(enumerate(value))
     return value if isinstance(value, Mapping) else None

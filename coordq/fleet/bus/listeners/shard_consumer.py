@@ -230,6 +230,14 @@ class ShardConsumer:
         first = self._calls % len(names)
         return {name: self._room_of(name) for name in names[first:] + names[:first]}
 
+    def _must_name_groups(self) -> bool:
+        """Returns whether a call has to name the consumer's groups, even if it fetches nothing.
+
+        A full or stopping consumer may have taken a wake-up, which the script then passes on. And a
+        listener that was full may have room now, so that the waiter has to watch it again.
+        """
+        return self._fetch_wanted or not self._open or self._wakeup_waiter.ignores_markers
+
     def _wanted(self) -> int:
         """Returns how many messages to ask for now."""
         if not self._open:
@@ -274,7 +282,7 @@ class ShardConsumer:
         want: int,
     ) -> None:
         """Sends the outcomes in `batch` and receives up to `want` entries, in one round trip."""
-        limits = self.limits = self._current_limits()
+        limits = self.limits = self._current_limits() if want or self._must_name_groups() else {}
         if want:
             self._calls += 1
             # Clear the flag before the call, so that a wake-up that sets it during the call is not

@@ -120,6 +120,11 @@ class WakeupWaiter:
         """Pauses waiting for wake-ups. Called when a fetch is about to start."""
         self._enabled.clear()
 
+    @property
+    def ignores_markers(self) -> bool:
+        """Whether the waiter has stopped watching a group or listener, because it was full."""
+        return bool(self._ignored)
+
     def resume(self, limits: ListenerLimits) -> bool:
         """Resumes watching the groups and listeners that were full and now have capacity.
 
