@@ -416,8 +416,8 @@ end
 
 receiver.limits = selection.limits
 local is_new = record_heartbeat(receiver, group_names)
--- A new consumer must register with its idle groups too, and a selection has no idle groups.
-local skips_idle = receiver.is_worker and not is_new and not has_many_groups
+-- A new consumer must register with its idle groups too.
+local skips_idle = receiver.is_worker and not is_new
 local inboxes, missing, has_skipped = open_inboxes(receiver, selection.names, skips_idle)
 register_consumer(receiver, inboxes, is_new)
 local more_announced = receive_all(receiver, inboxes, has_many_groups or has_skipped)

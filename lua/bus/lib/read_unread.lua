@@ -48,13 +48,26 @@ local function next_turn(receiver, group, key)
   end
 end
 
+-- Reads up to `amount` new entries of a stream that is not a session.
+local function next_entries(receiver, group, stream, amount)
+  -- stylua: ignore
+  local read = redis.pcall(
+    'XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', string.format('%d', amount),
+    'STREAMS', KEYS[1] .. 'bus:s:' .. stream, '>'
+  )
+  local entries = read and not read.err and read[1] and read[1][2] or {}
+  record_read(group, stream, entries)
+  return entries
+end
+
 -- Delivers new messages of a stream.
 local function read_stream(receiver, group, settings, stream, amount)
   local key = KEYS[1] .. 'bus:s:' .. stream
   local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
   local in_session = is_session(stream)
+  local is_one_at_a_time = settings.ordered or in_session
   spend_work(6)
-  if settings.ordered or in_session then
+  if is_one_at_a_time then
     amount = 1 -- Deliver one entry at a time, and only if no earlier entry is pending.
     local pending = redis.pcall('XPENDING', key, group)
     if pending.err or pending[1] > 0 then
@@ -70,18 +83,12 @@ local function read_stream(receiver, group, settings, stream, amount)
     if not entries then return end
   else
     if amount > 1 then amount = read_limit(string.sub(stream, 2), amount) end
-    -- stylua: ignore
-    local read = redis.pcall(
-      'XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', string.format('%d', amount),
-      'STREAMS', key, '>'
-    )
-    entries = read and not read.err and read[1] and read[1][2] or {}
-    record_read(group, stream, entries)
+    entries = next_entries(receiver, group, stream, amount)
   end
   local is_exhausted = #entries < amount
   entries = skip_broadcasts_for_others(group, stream, entries)
-  -- An ordered stream has nothing more to deliver until this entry is settled.
-  if is_exhausted or in_session or (settings.ordered and #entries > 0) then
+  -- An ordered stream or a session has nothing more to deliver until this entry is settled.
+  if is_exhausted or (is_one_at_a_time and #entries > 0) then
     redis.call('ZREM', unread_key, stream)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)

@@ -55,7 +55,7 @@ def test_ordinary_values_need_no_detailed_check() -> None:
 
 @pytest.mark.parametrize("exact", [True, False])
 @pytest.mark.parametrize("name", INVALID)
-def test_an_invalid_part_is_rejected_among_ordinary_values(name: str, exact: bool) -> None:
+def test_an_invalid_part_is_rejected_among_ordinary_values(name: str, *, exact: bool) -> None:
     """It is found in the fields of objects too."""
     part = INVALID[name] if exact else Box(INVALID[name])
 

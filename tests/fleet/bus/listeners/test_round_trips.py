@@ -43,7 +43,7 @@ async def handle_next(executor: ManualExecutor) -> object:
 
 @pytest.mark.parametrize("in_session", [False, True], ids=["ordered", "session"])
 async def test_each_waiting_message_takes_one_round_trip(
-    new_server: Callable[..., Server], in_session: bool
+    new_server: Callable[..., Server], *, in_session: bool
 ) -> None:
     """The allowance covers the worker's periodic calls."""
     async with consuming(new_server().url, agent) as (client, _, executor):
