@@ -195,7 +195,7 @@ end
 
 -- Prepares to read from the named consumer groups. Returns a state table for each existing group
 -- (an "inbox", see bus/lib/receiver), the names of the groups that do not exist, and whether any
--- group was left out. With `skips_idle`, groups that have nothing to deliver may be left out.
+-- group was left out. With `skips_idle`, a worker's idle groups may be left out.
 local function open_inboxes(receiver, group_names, skips_idle)
   local WANT_MAX = 500
   local PREFETCH_MS = 100
@@ -205,7 +205,7 @@ local function open_inboxes(receiver, group_names, skips_idle)
   for name in string.gmatch(group_names, '[^ ]+') do
     names[#names + 1] = name
   end
-  local idle = skips_idle and find_idle_groups(names) or {}
+  local idle = skips_idle and receiver.is_worker and find_idle_groups(names) or {}
   local next_limits = string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
   for _, name in ipairs(names) do
     local settings = not idle[name] and get_group_settings(name)
@@ -416,8 +416,8 @@ end
 
 receiver.limits = selection.limits
 local is_new = record_heartbeat(receiver, group_names)
--- A new consumer must register with its idle groups too.
-local skips_idle = receiver.is_worker and not is_new
+-- A new consumer must register with its idle groups too, and a selection has no idle groups.
+local skips_idle = not (is_new or has_many_groups)
 local inboxes, missing, has_skipped = open_inboxes(receiver, selection.names, skips_idle)
 register_consumer(receiver, inboxes, is_new)
 local more_announced = receive_all(receiver, inboxes, has_many_groups or has_skipped)
