@@ -7,7 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from coordq import Agent, AsyncClient
+from coordq.engine import keys
 from coordq.engine.schema import read_info
+from coordq.fleet.bus import keys as bus_keys
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.fleet.bus.listeners.test_settlements import ManualExecutor, consuming
 from tests.servers import Server
@@ -59,3 +61,19 @@ async def test_each_waiting_message_takes_one_round_trip(
 
         assert handled == list(range(MESSAGES))
         assert await count_calls(client) - before < 1.5 * MESSAGES
+
+
+async def test_a_stopping_worker_leaves_a_wakeup_for_the_next_message(url: str) -> None:
+    """Its last ack fetches nothing, so another worker has to continue."""
+    async with consuming(url, agent) as (client, consumer, executor):
+        await client.bus.publish_many([("steps", 0), ("steps", 1)])
+        claim = await executor.started.get()
+        consumer.drain()
+        marker = bus_keys.marker(keys.root(client.namespace, 0), claim.group)
+        await client.engine.execute(0, "DEL", marker)
+
+        executor.outcomes.put_nowait(TaskOutcome("succeeded", claim.id, 1, b"null"))
+        await consumer.wait_until_empty()
+
+        assert executor.started.empty()
+        assert await client.engine.execute(0, "EXISTS", marker)
