@@ -51,8 +51,8 @@ class StateHandle:
             yield state
 
     def _read(self, field: str, default: Any = None) -> Any:
-        with self._state() as state:
-            return state.value(field, default)
+        with self._replica.lock:
+            return self._replica.generation.item(self._name).value(field, default)
 
     def _write(self, field: str, action: str, value: Any = None) -> None:
         with self._state(to_edit=True):

@@ -8,7 +8,6 @@ states of tasks into their items; see `tasks/model.py` for how items and tasks r
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -33,6 +32,7 @@ from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
 from coordq.coordination.plans.tasks._sync.claimed_item import ClaimedItem
 from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
+from coordq.coordination.plans.tasks.claim_order import ClaimOrder
 from coordq.coordination.plans.tasks.claim_tasks import claim_args, claim_options
 from coordq.coordination.plans.tasks.forecast import forecast_item
 from coordq.coordination.plans.tasks.item_updates import next_start
@@ -45,7 +45,7 @@ from coordq.coordination.plans.tasks.model import (
     PlanReorderedError,
 )
 from coordq.coordination.plans.tasks.options import options_of
-from coordq.coordination.plans.tasks.readiness import Blockers, not_claimable, readiness_error
+from coordq.coordination.plans.tasks.readiness import blockers_of, not_claimable, readiness_error
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import (
@@ -71,7 +71,6 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.options.builtin_names import check_not_reserved
 from coordq.work.tasks.options.model import merge_options
-from coordq.work.tasks.options.table import PRIORITIES
 from coordq.work.tasks.options.values import to_unix_ms
 
 
@@ -305,9 +304,11 @@ class Plan(PlanView, APIBase):
 
     def _claim_next(self, me: Claimant) -> ClaimedTask | None:
         """Tries to claim each free item in turn, and returns the first successful claim."""
-        free = self._free_items()
+        order = ClaimOrder(self, me, self._read_open_tasks())
         invalid = None
-        while item := self._pop_claimable(free, me):
+        # Once another agent has won a race against this agent, choose at random. Otherwise the
+        # agents would all keep trying the same item first.
+        while item := order.take(at_random=self._has_lost_a_claim):
             try:
                 # Skip the item if another agent has just made it unclaimable, by removing it or by
                 # setting its `task` field.
@@ -315,23 +316,18 @@ class Plan(PlanView, APIBase):
                     if task := self._claim_item(item.id, me, again=False):
                         return task
             except Conflict as error:
-                if "limit" in error.facts:
-                    # This item has to wait for a rate or concurrency limit. Skip the unstarted
-                    # items with the same options, which would hit the same limit.
-                    free = [
-                        other for other in free if other.task_id or other.options != item.options
-                    ]
+                if "limit" in error.facts:  # It has to wait for a rate or concurrency limit.
+                    order.skip_options_of(item)
             except InvalidInput as error:  # One invalid item must not block the other items.
                 invalid = invalid or error
-            if item.status not in FREE_STATUSES and not self._has_lost_a_claim:
+            if item.status not in FREE_STATUSES:
                 self._has_lost_a_claim = True
-                free = self._in_claim_order(free)
         if invalid:
             raise invalid
         return None
 
-    def _free_items(self) -> list[PlanItem]:
-        """Syncs, and returns the unclaimed items in the order in which to try them."""
+    def _read_open_tasks(self) -> dict[str, ItemTask]:
+        """Syncs, frees the items whose lease has expired, and returns the unfinished tasks."""
         self._call(self._replicator.sync)
         self._tasks.requeue_due()
         tasks = self._follow()
@@ -340,39 +336,7 @@ class Plan(PlanView, APIBase):
             maybe_lost = [item for item in unconfirmed if self[item].status not in ENDED_STATUSES]
         if maybe_lost:
             tasks |= self._follow(maybe_lost)
-        return self._in_claim_order(
-            item
-            for item in self
-            if (tasks[item.id].is_free if item.id in tasks else item.status == "todo")
-        )
-
-    def _pop_claimable(self, items: list[PlanItem], me: Claimant) -> PlanItem | None:
-        """Pops items from the list until `me` may claim one, and returns that item."""
-        with self._replica.lock:
-            blockers = Blockers(self)
-            while items:
-                item = items.pop(0)
-                # Check again, because each claim attempt syncs the plan and may reveal that other
-                # agents have taken more items.
-                is_free = item in self and item.status in FREE_STATUSES
-                if is_free and not readiness_error(self, item.id, me, blockers=blockers):
-                    return item
-        return None
-
-    def _in_claim_order(self, items: Iterable[PlanItem]) -> list[PlanItem]:
-        """Sorts items for claiming: explicitly assigned items first, and then by priority."""
-
-        def rank(item: PlanItem) -> tuple[bool, int, bool]:
-            may_wait_for_limit = item.task_id and item.options
-            return not item.is_assigned, PRIORITIES.index(item.priority), not may_wait_for_limit
-
-        with self._replica.lock:
-            listed = list(items)
-            # If another agent has ever won a race against this agent for an item, shuffle the
-            # items. Otherwise the agents would all keep trying the same item first.
-            if self._has_lost_a_claim:
-                random.shuffle(listed)
-            return sorted(listed, key=rank)
+        return tasks
 
     def _registered_profile(self) -> tuple[str, Collection[str]]:
         """Returns this agent's registered role and capabilities, or empty values."""
@@ -425,7 +389,7 @@ class Plan(PlanView, APIBase):
             order_version = self._tasks.order_version()
             self._call(self._replicator.sync)
             name = self[item].id
-            earlier = {*self[item].after, *Blockers(self).of(name)}
+            earlier = {*self[item].after, *blockers_of(self, name)}
             task = (self._follow([name, *earlier])).get(name)
             with self._replica.lock:
                 # Continue only if Redis knows the item. That is certain if the edit that added the

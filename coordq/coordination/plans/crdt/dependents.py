@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,13 +24,16 @@ class DependentsIndex:
         self._update()
         return [one for one in self._candidates.get(item, ()) if item in self.inputs_of(one)]
 
-    def inputs_of(self, item: str) -> list[str]:
-        """Returns the `after` of an item."""
-        inputs: list[str] = self._generation.item(item).value("after", [])
+    def inputs_of(self, item: str) -> Sequence[str]:
+        """Returns the `after` of an item, without copying it."""
+        current = self._generation.item(item).current("after")
+        inputs: Sequence[str] = current.write.value if current else ()
         return inputs
 
     def _update(self) -> None:
         log = self._generation.log
+        if self._writes_read == len(log):
+            return
         if self._writes_read is None:
             for name in self._generation.items_with_inputs_in_snapshot():
                 self._add(name, self.inputs_of(name))

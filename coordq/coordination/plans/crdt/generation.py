@@ -23,6 +23,7 @@ from coordq.coordination.plans.crdt.loro_document import (
     LoroDocument,
     first_text_peer,
 )
+from coordq.coordination.plans.crdt.ordered_groups import Order
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot
 from coordq.coordination.plans.model import PlanConflict
 from coordq.fleet.bus.causal.clock import CausalRelation
@@ -85,6 +86,9 @@ class PlanGeneration:
         """Writes wait here until their item is read, because parsing an item is expensive."""
         self._created: dict[str, tuple[EditPosition, int]] = {}
         """For each new item, its first edit, and the index of its first write in that edit."""
+        self._snapshot_order: dict[str, int] = {}
+        self._unindexed: set[str] = set()
+        """The items that have changed since `take_changed` was called."""
         self._spliced: set[str] = set()
         """The names of the descriptions that were edited in part (spliced).
 
@@ -132,6 +136,20 @@ class PlanGeneration:
         self._apply_all()
         names = [*self.base.lines, *sorted(self._created, key=self._created.__getitem__)]
         return [name for name in names if name not in self._items or self._items[name].exists]
+
+    def order_of(self, name: str) -> Order:
+        """Returns a key that sorts existing items as `names` does."""
+        if name in self._created:
+            position, index = self._created[name]
+            return 1, *position, index
+        if not self._snapshot_order:
+            self._snapshot_order = {name: index for index, name in enumerate(self.base.lines)}
+        return 0, self._snapshot_order[name]
+
+    def take_changed(self) -> set[str]:
+        """Returns the names that have changed since the last call. Only `ItemIndex` may call it."""
+        changed, self._unindexed = self._unindexed, set()
+        return changed
 
     def items_with_inputs_in_snapshot(self) -> set[str]:
         """Returns the items for which the snapshot has a write to `after`."""
@@ -232,6 +250,7 @@ class PlanGeneration:
             item = applied.write.item
             self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
+            self._unindexed.add(item)
             if item not in self.base.lines:
                 created = position, index
                 self._created[item] = min(created, self._created.get(item, created))

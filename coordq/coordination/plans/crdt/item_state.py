@@ -149,7 +149,10 @@ class ItemState:
             # return the override. The `status` field itself is unreliable here, because a lagging
             # replica may have copied the old task's outcome into it again.
             return self.status_after(current.task_id) or current.write.value
-        return deepcopy(current.write.value if current else default)
+        value = current.write.value if current else default
+        if field == "after" and isinstance(value, list):
+            return value.copy()  # It has only strings, and `deepcopy` is slow.
+        return deepcopy(value) if isinstance(value, list | dict) else value
 
     def status_after(self, task_id: str) -> str | None:
         """Returns the status that an agent set to override this task's outcome, or None."""

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from coordq.base.names import check_name
 from coordq.coordination.plans.crdt.conflicts import LostWrites, stale_reads
-from coordq.coordination.plans.crdt.cycles import check_no_new_cycle, dependency_cycles
+from coordq.coordination.plans.crdt.cycles import CycleFinder, check_no_new_cycle, dependency_cycles
 from coordq.coordination.plans.crdt.edits import (
     EDIT_BYTES_MAX,
     FieldWrite,
@@ -30,6 +30,7 @@ from coordq.coordination.plans.crdt.edits import (
     read_edit,
 )
 from coordq.coordination.plans.crdt.generation import PlanGeneration
+from coordq.coordination.plans.crdt.item_index import ItemIndex
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
 from coordq.coordination.plans.crdt.loro_document import Clock, includes, is_peer_blocked
 from coordq.coordination.plans.crdt.rebase import (
@@ -152,6 +153,8 @@ class Replica:
     def _use(self, generation: PlanGeneration) -> None:
         self.generation = generation
         self._lost = LostWrites(generation, self._window_ms)
+        self._cycles = CycleFinder(generation)
+        self._index: ItemIndex | None = None
         # Each `*_checked` attribute stores how many writes were in `generation.log` when that check
         # last ran, so that the check can tell which writes are new.
         self._titles_checked = 0
@@ -183,6 +186,14 @@ class Replica:
     def plan(self) -> PlanView:
         """The items and shared values."""
         return PlanView(self)
+
+    @property
+    def index(self) -> ItemIndex:
+        """The up-to-date index of the items. Hold `lock` for as long as you use it."""
+        if self._index is None or not self._index.is_built:
+            self._index = ItemIndex(self.generation)
+        self._index.update()
+        return self._index
 
     @property
     def unsent(self) -> int:
@@ -536,10 +547,7 @@ class Replica:
         cycles, and items with similar titles.
         """
         with self.lock:
-            log = self.generation.log
-            waiting = self.generation.items_with_inputs_in_snapshot()
-            waiting |= {applied.write.item for applied in log if applied.write.field == "after"}
-            cycles = dependency_cycles(self.generation, waiting)
+            cycles = self._cycles.current()
             lost = (*self._lost.all(), *self._late_edits.values())
             conflicts = (*lost, *self.stale_reads(), *cycles, *self._similar_titles())
             return [_copied(conflict) for conflict in conflicts]

@@ -218,11 +218,18 @@ class _PlanDriver:
         """
         plan = self._plan
         with plan._replica.lock:
-            outlook = classify_items(plan, self._refused)
-            ready = [name for name in outlook.ready if name not in self._queue_full]
-            ready.sort(key=lambda name: PRIORITIES.index(plan[name].priority))
+            by_priority = plan._replica.index.ready_by_priority.groups
+            ready = (
+                name
+                for priority in PRIORITIES
+                for _, name in by_priority.get(priority, ())
+                if name not in self._refused and name not in self._queue_full
+            )
+            names = list(islice(ready, STARTS_PER_ROUND))
+            if not names:
+                return classify_items(plan, self._refused)
             starts = []
-            for name in ready[:STARTS_PER_ROUND]:
+            for name in names:
                 state = plan._replica.generation.item(name)
                 start = next_start(state, min(state.added_by), order_version)
                 starts.append((plan[name].to_dict(), start))
@@ -241,7 +248,7 @@ class _PlanDriver:
                 self._queue_full.add(start.item)
             except InvalidInput as error:
                 self._refused[start.item] = error.message
-        return None if starts else outlook
+        return None
 
     async def _find_unfinished(self, done_items: set[str]) -> set[str]:
         """Returns the items that the plan shows as done although their tasks are not done.

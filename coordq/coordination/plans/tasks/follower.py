@@ -83,8 +83,9 @@ class TaskFollower:
         restores the item's `task_id`, but they do not recreate the task.
         """
         with self._replica.lock:
-            unstarted = (item for item in self._replica.plan if item.id not in self._started)
-            return {item.id: item.task_id for item in unstarted if item.task_id}
+            index = self._replica.index
+            unstarted = index.with_task_id - self._started
+            return {item: str(index.facts[item].task_id) for item in unstarted}
 
     async def _find_due(self) -> None:
         async with self._lock:

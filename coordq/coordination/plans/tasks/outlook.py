@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Any, Final
 
 from coordq.base.wording import join_names
+from coordq.coordination.plans.crdt.item_index import Stage
 from coordq.coordination.plans.plan_view import PlanView
-from coordq.coordination.plans.tasks.readiness import Blockers
+from coordq.coordination.plans.tasks.model import ENDED_STATUSES
 from coordq.work.tasks.progress import Progress, make_progress
 
 NAMED_MAX: Final = 5
@@ -17,8 +18,14 @@ NAMED_MAX: Final = 5
 
 @dataclass(slots=True)
 class PlanOutlook:
-    """The IDs of a plan's items, grouped by their state at one moment."""
+    """The IDs of a plan's items, grouped by their state at one moment.
 
+    `done`, `waiting` and `statuses` are needed only at a plan's end, and can be long. They are
+    empty while the plan can make progress.
+    """
+
+    total: int
+    done_count: int
     done: dict[str, str | None] = field(default_factory=dict)
     """Maps each done item to its task ID, if it has one."""
     ready: list[str] = field(default_factory=list)
@@ -43,7 +50,7 @@ class PlanOutlook:
 
     def progress(self) -> Progress:
         """Returns the progress report that the driver publishes while it waits."""
-        report = make_progress(len(self.done), len(self.statuses), self._describe_wait())
+        report = make_progress(self.done_count, self.total, self._describe_wait())
         return replace(report, awaited_tasks=tuple(self.active.values())[:NAMED_MAX])
 
     def _describe_wait(self) -> str:
@@ -79,24 +86,29 @@ class PlanOutlook:
 
 def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
     """Groups the items by state. Items in `refused` could not start, and count as failed."""
-    items = plan.items()
-    statuses = {item.id: item.status for item in items}
-    outlook = PlanOutlook(statuses=statuses)
-    blockers = Blockers(plan)
-    for item in items:
-        status, task_id = statuses[item.id], item.task_id
-        if status == "done":
-            outlook.done[item.id] = task_id
-        elif status == "cancelled" and task_id is None:
-            continue  # The item was cancelled on purpose before it started.
-        elif status in {"failed", "cancelled"} or item.id in refused:
-            outlook.failed[item.id] = task_id
-        elif task_id is not None:
-            outlook.active[item.id] = task_id
-        elif undone := blockers.of(item.id):
-            outlook.waiting[item.id] = undone
-        elif status == "todo" and item.task is not None:
-            outlook.ready.append(item.id)
-        else:
-            outlook.left_to_agents.append(item.id)
-    return outlook
+    replica = plan._replica  # noqa: SLF001 - this module is a part of the plan
+    with replica.lock:
+        index = replica.index
+        stages = index.by_stage
+
+        def names(stage: Stage) -> list[str]:
+            return [name for name in stages.names(stage) if name not in refused]
+
+        def task_ids(items: Iterable[str]) -> dict[str, Any]:
+            return {name: index.facts[name].task_id for name in items}
+
+        refused_items = index.in_order(refused)
+        unended = (name for name in refused_items if index.facts[name].status not in ENDED_STATUSES)
+        outlook = PlanOutlook(
+            total=len(index.facts),
+            done_count=stages.count("done"),
+            ready=names("ready"),
+            active=task_ids(names("active")),
+            left_to_agents=names("left_to_agents"),
+            failed=task_ids(index.in_order([*stages.names("failed"), *unended])),
+        )
+        if not outlook.can_progress:
+            outlook.done = task_ids(stages.names("done"))
+            outlook.waiting = {name: index.blockers(name) for name in names("waiting")}
+            outlook.statuses = {name: facts.status for name, facts in index.facts.items()}
+        return outlook
