@@ -1,29 +1,29 @@
 """The MCP tools for shared plans.
 
-Each call that edits a plan opens its own CRDT replica of the plan, and closes it before returning.
-So the server keeps no state between calls, and an edit is never sent after its call has reported an
-error.
+The server keeps replicas between calls, but only to save reading the plan again. Each call first
+catches up with Redis, and sends its edits before it returns. So any server can answer any call, and
+an edit is never sent after its call has reported an error.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from pydantic import Field
 
 from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.replica import draft_plan
-from coordq.coordination.plans.items import STATUSES
+from coordq.coordination.plans.items import STATUSES, PlanItem
+from coordq.coordination.plans.kept_copy import kept_copy
+from coordq.coordination.plans.kept_plan import kept_plan
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
-from coordq.coordination.plans.tasks.outlook import classify_items
-from coordq.coordination.plans.tasks.readiness import readiness_error, waiting_items
+from coordq.coordination.plans.tasks.readiness import locked_index, readiness_error, waiting_items
 from coordq.coordination.plans.tasks.rejection import finish_with_rejection, plan_name_of
-from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
+from coordq.errors import Conflict, CoordqError, InvalidInput
 from coordq.interfaces.agent_notices import reopening_notice, rounds_of
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
 from coordq.interfaces.mcp.context import ToolContext
@@ -41,6 +41,7 @@ from coordq.interfaces.policy.reporting import log_call
 if TYPE_CHECKING:
     from coordq.coordination.plans.model import PlanEvents
     from coordq.coordination.plans.plan import AsyncPlan
+    from coordq.coordination.plans.plan_copy import AsyncPlanCopy
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.api import AsyncClaimedTask
 
@@ -75,35 +76,42 @@ async def plan_show(
     await check_plan_access(ctx.policy, plan)
     # Read the events before the plan, so that the plan is at least as new as the cursor.
     news = await _wait_for_events(ctx, plan, cursor, wait, agent)
-    copy = await ctx.client.plans.get(plan)
-    await check_plan_access(ctx.policy, plan, copy)
-    waiting = waiting_items(copy)
-    events = await _describe_events(ctx, copy, news)
-    if item:
-        fields = copy[item].to_dict()
-        task_name = item_task_name(fields)
-        definition = await ctx.client.catalog.find(task_name) if task_name else None
-        return without_empty(
-            **events,
-            # An edit that sends a mask back is rejected, so it cannot overwrite the secret.
-            **mask_item_arguments(fields, definition),
-            waits_for=waiting.get(item),
-            outcome=await _outcome(ctx, copy[item].task_id),
-        )
-    items = copy.items()
-    conflicts = mask_edits(await copy.all_conflicts())
-    chosen = [entry for entry in items if status in {"", entry.status}]
-    end = offset + limit
+    async with kept_copy(ctx.client, plan) as copy:
+        await check_plan_access(ctx.policy, plan, copy)
+        events = await _describe_events(ctx, copy, news)
+        if item:
+            return without_empty(**events) | await _describe_item(ctx, copy, copy[item])
+        return without_empty(**events) | await _list_items(copy, status, offset, offset + limit)
+
+
+async def _describe_item(ctx: ToolContext, plan: PlanView, item: PlanItem) -> Answer:
+    fields = item.to_dict()
+    task_name = item_task_name(fields)
+    definition = await ctx.client.catalog.find(task_name) if task_name else None
+    return without_empty(
+        # An edit that sends a mask back is rejected, so it cannot overwrite the secret.
+        **mask_item_arguments(fields, definition),
+        waits_for=waiting_items(plan, [item.id]).get(item.id),
+        outcome=await _outcome(ctx, item.task_id),
+    )
+
+
+async def _list_items(copy: AsyncPlanCopy, status: str, start: int, end: int) -> Answer:
+    conflicts = mask_edits((await copy.all_conflicts())[-CONFLICTS_SHOWN:])
+    with locked_index(copy) as index:
+        counts = index.by_status.counts()
+        chosen = counts.get(status, 0) if status else len(index.facts)
+        names = index.page(status, start, end)
+    waiting = waiting_items(copy, names)
     answer = without_empty(
-        **events,
-        counts=dict(Counter(entry.status for entry in items)),
-        next_offset=end if len(chosen) > end else None,
-        conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
+        counts=counts,
+        next_offset=end if chosen > end else None,
+        conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts],
     )
     answer["items"] = [
         _fields(entry, _SUMMARY_FIELDS + (_ROUND_FIELDS if entry.round > 1 else ()))
         | without_empty(waits_for=waiting.get(entry.id))
-        for entry in chosen[offset:end]
+        for entry in map(copy.__getitem__, names)
     ]
     return answer
 
@@ -175,10 +183,14 @@ async def plan_edit(
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
     await check_plan_access(ctx.policy, plan)
-    async with edit_lock(ctx.client.engine, plan), await _open(ctx, plan, items, me) as replica:
+    try_edit = partial(_try_on_draft, ctx, items)
+    async with (
+        edit_lock(ctx.client.engine, plan),
+        kept_plan(ctx.client, plan, me=me, caller=ctx.caller, before_creating=try_edit) as replica,
+    ):
         await check_plan_access(ctx.policy, plan, replica)
         _check_after(replica, items)
-        rounds = rounds_of(replica)
+        rounds = rounds_of(replica, items)
         try:
             not_repeated = await update_plan(ctx.policy, replica, items)
         except Conflict as error:
@@ -206,20 +218,11 @@ async def plan_edit(
     return {"edited": len(items), **without_empty(started=started, not_started=refused, note=note)}
 
 
-async def _open(
-    ctx: ToolContext, plan: str, items: dict[str, dict[str, Any] | None], me: str
-) -> AsyncPlan:
-    """Opens a plan, creating it if necessary.
-
-    Before a plan is created, the edit is tried on a local draft, so that an invalid edit does not
-    leave an empty plan behind.
-    """
-    with suppress(NotFound):
-        return await ctx.client.plans.open(plan, me=me, create=False)
+async def _try_on_draft(ctx: ToolContext, items: dict[str, dict[str, Any] | None]) -> None:
+    """Tries the first edit of a plan, so that an invalid edit leaves no empty plan behind."""
     draft = draft_plan()
     _check_after(draft, items)
     await update_plan(ctx.policy, draft, items)
-    return await ctx.client.plans.open(plan, me=me)
 
 
 def _check_statuses(items: Mapping[str, Mapping[str, Any] | None]) -> None:
@@ -237,16 +240,21 @@ def _check_statuses(items: Mapping[str, Mapping[str, Any] | None]) -> None:
 def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) -> None:
     """Rejects an edit that would make an item depend on a missing item."""
     removed = {name for name, fields in items.items() if fields is None}
-    left = [name for name in dict.fromkeys([*plan.ids(), *items]) if name not in removed]
-    known = set(left)
-    for name in left:
+    dependents_of = plan._replica.generation.dependents.dependents_of  # noqa: SLF001 - not for users
+    orphans = sorted({later for name in removed for later in dependents_of(name)})
+
+    def is_left(name: str) -> bool:
+        return name not in removed and (name in items or name in plan)
+
+    for name in filter(is_left, [*items, *orphans]):
         # Choose which of the item's dependencies (its `after` list) to check. If the edit sets
         # `after`, check the whole new list. Otherwise check only the dependencies that appear in
         # the edit as items, because the edit may be deleting those items.
         kept = [earlier for earlier in plan[name].after if earlier in items] if name in plan else []
         after = (items.get(name) or {}).get("after", kept)
         for other in after if isinstance(after, list) else [after]:
-            if isinstance(other, str) and other not in known:
+            if isinstance(other, str) and not is_left(other):
+                left = filter(is_left, [*plan.ids(), *items])
                 raise InvalidInput(
                     f"Item {name!r:.80} would come after {other!r:.80}, which would not be in the "
                     f"plan{did_you_mean(other, left) or '.'} Change its `after`, or add that item.",
@@ -259,7 +267,7 @@ async def claim_item(
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims the given item or the next matching item. Returns its task and the tool's answer."""
     await check_plan_access(ctx.policy, plan)
-    async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
+    async with kept_plan(ctx.client, plan, me=me.name, caller=ctx.caller) as replica:
         obstacle = readiness_error(replica, item, me) if item else None
         # Reject an item that cannot be claimed, unless the obstacle is an unmet dependency. Leave
         # that case to `replica.claim`, whose error can also report a dependency cycle.
@@ -285,13 +293,16 @@ async def claim_item(
             earlier = filter(None, map(replica.get, claimed.after))
             outcomes = {entry.id: await _outcome(ctx, entry.task_id) for entry in earlier}
             return task, without_empty(item=fields, earlier_items=outcomes)
-        left = [entry.id for entry in replica if entry.status not in {"done", "cancelled"}]
-        waiting = waiting_items(replica)
-        left.sort(key=lambda name: name in waiting)  # List blocking items before blocked items.
-        shown = [item] if item else left[:REASONS_SHOWN]
+        with locked_index(replica) as index:
+            counts = index.by_status.counts()
+            # List blocking items before blocked items.
+            left = index.unfinished.names("other", stop=REASONS_SHOWN)
+            left += index.unfinished.names("waiting", stop=REASONS_SHOWN - len(left))
+            can_progress = index.can_progress
+        shown = [item] if item else left
         if not left:
             note = "No item is left to do."
-        elif classify_items(replica, {}).can_progress:
+        elif can_progress:
             note = "No item is free for you now."
         else:
             note = (
@@ -299,7 +310,7 @@ async def claim_item(
             )
         return None, without_empty(
             note=note,
-            counts=dict(Counter(entry.status for entry in replica)),
+            counts=counts,
             reasons={name: _why_not(replica, name, me) for name in shown},
         )
 

@@ -20,6 +20,7 @@ from coordq.coordination.plans.keys import plan_edit_lock
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import RESTRICTED_EDITOR
 from coordq.coordination.plans.tasks.options import options_of
+from coordq.coordination.plans.tasks.readiness import locked_index
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
@@ -67,8 +68,11 @@ async def check_plan_access(policy: CallerPolicy, name: str, plan: PlanView | No
 
     Call this before opening the plan, and again with the opened `plan`.
     """
-    items = plan.items() if plan is not None and policy.caller.is_restricted else ()
-    if any(item.options.get("tenant") for item in items) or not await policy.may_use_plan(name):
+    has_tenant = False
+    if plan is not None and policy.caller.is_restricted:
+        with locked_index(plan) as index:
+            has_tenant = bool(index.with_tenant)
+    if has_tenant or not await policy.may_use_plan(name):
         raise permission_denied(
             f"Plan {name!r} runs for a tenant, so a token that is limited to some tasks cannot "
             "use it. Use another plan, or ask the server's operator."
@@ -89,7 +93,7 @@ async def update_plan(
 ) -> list[str]:
     """Does `plan.update(items)` for a caller. Every edit of a caller must be made this way.
 
-    Hold the `edit_lock` from before you open the plan until you have closed it.
+    Hold the `edit_lock` from before you read the plan until you have sent the edit.
     """
     replica = plan._replica  # noqa: SLF001 - not for applications
     # Mark the plan together with the edit; `mark_plan_as_restricted` says why.
@@ -97,7 +101,7 @@ async def update_plan(
         write = FieldWrite(
             f"register/{RESTRICTED_EDITOR}", "fields.value", "set", policy.caller.name
         )
-        replica.added_to_edits.append(write)
+        replica.added_to_edits = [write]
     checked = set[str]()
     # Sending work back also repeats items that the edit does not name. Which ones depends on the
     # state of the plan, which can change during a check, so look again after each check.

@@ -122,7 +122,8 @@ def check(replica: Replica, random: Random) -> None:
     plan, index = replica.plan, replica.index
     blockers = {item.id: all_blockers(replica, item) for item in plan}
     assert {name: index.blockers(name) for name in blockers} == blockers
-    assert index.existing.names(key=True) == plan.ids()
+    assert index.page("", 0, len(NAMES)) == plan.ids()
+    assert index.can_progress == classify_items(plan, {}).can_progress
     counts = Counter(item.status for item in plan)
     assert list(index.by_status.counts().items()) == list(counts.items())
     assert index.with_task_id == {item.id for item in plan if item.task_id}

@@ -34,7 +34,7 @@ from coordq.coordination.plans.tasks._sync.claimed_item import ClaimedItem
 from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.claim_order import ClaimOrder
 from coordq.coordination.plans.tasks.claim_tasks import claim_args, claim_options
-from coordq.coordination.plans.tasks.forecast import forecast_item
+from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item
 from coordq.coordination.plans.tasks.item_updates import next_start
 from coordq.coordination.plans.tasks.model import (
     ENDED_STATUSES,
@@ -581,6 +581,6 @@ class Plan(PlanView, APIBase):
         if self._replicator.is_online:
             tasks = self._follow()
             return read_progress(self._engine, self._tasks.shard, self, tasks)
-        items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
+        items = {key: forecast_item(item, {}) for key, item in forecast_fields(self).items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())

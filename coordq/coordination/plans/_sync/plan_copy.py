@@ -14,8 +14,8 @@ from coordq.coordination.plans.progress import MILESTONES_MAP, PlanProgress, com
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
-from coordq.coordination.plans.tasks.forecast import forecast_item, with_task
-from coordq.coordination.plans.tasks.item_updates import copy_task, is_followed, late_edits
+from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item, with_task
+from coordq.coordination.plans.tasks.item_updates import is_followed, show_task
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
 from coordq.engine.codes import PLANS
 from coordq.engine.sync_concurrency import run_in_thread
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 class PlanCopy(PlanView):
     """A plan as it was when `client.plans.get` read it. It rejects edits, and needs no closing."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        replica: Replica,
-        cursor: PlanCursor,
-        tasks: Mapping[str, ItemTask],
-    ) -> None:
+    def __init__(self, engine: Engine, replica: Replica, cursor: PlanCursor) -> None:
         super().__init__(replica)
         self._engine = engine
         self._cursor = cursor
-        self._tasks = tasks
+        self._item_tasks = ItemTasks(engine, cursor.name, cursor.shard)
+        self._tasks: dict[str, ItemTask] = {}
+        """The tasks that the items follow, in the order in which they were started."""
+        self._started: set[str] = set()
+        self._started_until = 0.0
+        self._unsettled: list[str] = []
+        """The items whose tasks can still change."""
 
     def progress(self) -> PlanProgress:
         """Returns the plan's progress, expected end time and milestones.
@@ -63,6 +63,42 @@ class PlanCopy(PlanView):
         unreported = [conflict for conflict in found if conflict.id not in known]
         return (reported + unreported)[-PLANS.CONFLICTS_KEPT :]
 
+    def _catch_up(self) -> bool:
+        """Reads what has changed. Returns False if the whole plan has to be read again."""
+        news = storage.read_after(self._engine, self._cursor)
+        if news is None:
+            return False
+        log = self._replica.generation.log
+        known = len(log)
+        if news.deltas:
+            run_in_thread(lambda: self._replica.merge(news.deltas))
+        self._cursor = news.cursor
+        self._read_tasks({applied.write.item for applied in log[known:]})
+        return True
+
+    def _read_tasks(self, edited: set[str]) -> None:
+        """Reads the tasks that are new, that can still change, or whose items were `edited`."""
+        started, self._started_until = self._item_tasks.started_after(self._started_until)
+        self._started.update(started)
+        due = list(dict.fromkeys([*self._unsettled, *(edited & self._started), *started]))
+        if not due:
+            return
+        tasks = self._item_tasks.get(due)
+        self._unsettled = [item for item, task in tasks.items() if not task.is_final]
+
+        def show_tasks() -> None:
+            for item in started:
+                self._tasks.pop(item, None)
+            for item in due:
+                task = tasks.get(item)
+                show_task(self._replica, item, task)
+                if task and is_followed(self._replica, task):
+                    self._tasks[item] = task
+                else:
+                    self._tasks.pop(item, None)
+
+        run_in_thread(show_tasks)
+
 
 def read_copy(engine: Engine, name: str) -> PlanCopy:
     """Reads a plan, and gives its items the states of their tasks.
@@ -72,32 +108,23 @@ def read_copy(engine: Engine, name: str) -> PlanCopy:
     cursor = first_cursor(name, engine.shards)
     options = storage.read_options(engine, cursor)
     stored = storage.load(engine, cursor)
-    item_tasks = ItemTasks(engine, name, cursor.shard)
-    started, _ = item_tasks.started_after(0)
-    tasks = item_tasks.get(started)
 
-    def merge() -> PlanCopy:
+    def merge() -> Replica:
         replica = new_replica("reader", stored.snapshot, options.window_ms)
         replica.merge(stored.deltas)
-        for item, task in tasks.items():
-            # Look for edits that came too late to affect the task, but only if the item has this
-            # task's ID. Any other task may have started after this copy of the plan was read. The
-            # copy's outdated fields would then be mistaken for late edits.
-            if replica.generation.item(item).value("task_id") == task.id:
-                replica.add_late_edits(late_edits(replica, task))
-            copy_task(replica, item, task)
-        own = {item: task for item, task in tasks.items() if is_followed(replica, task)}
         replica.read_only = "it is a copy; use `client.plans.open` to edit the plan"
-        return PlanCopy(engine, replica, stored.cursor, own)
+        return replica
 
-    return run_in_thread(merge)
+    copy = PlanCopy(engine, run_in_thread(merge), stored.cursor)
+    copy._read_tasks(set())  # noqa: SLF001 - the class of this module
+    return copy
 
 
 def read_progress(
     engine: Engine, shard: int, plan: PlanView, tasks: Mapping[str, ItemTask]
 ) -> PlanProgress:
     """Returns a plan's progress, forecast from its tasks, past durations and item estimates."""
-    items = plan.to_dict()
+    items = forecast_fields(plan)
     now_ms = clock.redis_now_ms()
     durations_ms = read_durations(engine, shard)
     forecasts = {}

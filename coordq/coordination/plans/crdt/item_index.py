@@ -63,7 +63,7 @@ class ItemIndex:
     def __init__(self, generation: PlanGeneration) -> None:
         self._generation = generation
         self.facts: dict[str, ItemFacts] = {}
-        self.existing = OrderedGroups[Literal[True]]()
+        self._all = OrderedGroups[str]()
         self.by_status = OrderedGroups[str]()
         self.by_stage = OrderedGroups[Stage]()
         self.ready_by_priority = OrderedGroups[str]()
@@ -101,6 +101,15 @@ class ItemIndex:
         for name in affected:
             self._sort(name)
         self.is_built = True
+
+    @property
+    def can_progress(self) -> bool:
+        """Whether some item is under way, or could begin now."""
+        return not self.by_stage.groups.keys().isdisjoint(("ready", "active", "left_to_agents"))
+
+    def page(self, status: str, start: int, stop: int) -> list[str]:
+        """Returns a slice of the items with a status, or of all items if `status` is ""."""
+        return (self.by_status if status else self._all).names(status, start, stop)
 
     def blockers(self, name: str) -> list[str]:
         """Returns the items that an item must wait for.
@@ -188,7 +197,7 @@ class ItemIndex:
         facts = self.facts.get(name)
         if facts is None:
             for groups in (
-                self.existing,
+                self._all,
                 self.by_status,
                 self.by_stage,
                 self.ready_by_priority,
@@ -201,7 +210,7 @@ class ItemIndex:
         is_blocked = facts.status not in ENDED_STATUSES and self._is_blocked(name, facts)
         stage = _stage_of(facts, is_blocked=is_blocked)
         is_claimable = facts.status == "todo" and not facts.names_task and not is_blocked
-        self.existing.put(name, order, key=True)
+        self._all.put(name, order, "")
         self.by_status.put(name, order, facts.status)
         self.by_stage.put(name, order, stage)
         self.ready_by_priority.put(name, order, facts.terms.priority if stage == "ready" else None)

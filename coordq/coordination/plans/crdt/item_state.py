@@ -219,6 +219,16 @@ class ItemState:
         copy._hash = None  # noqa: SLF001 - our own class
         return copy
 
+    def with_writes(self, writes: list[AppliedWrite]) -> ItemState:
+        """Returns a read-only copy of this state in which `writes` have set plain fields."""
+        copy = self.copy_values()
+        copy.added_by = self.added_by
+        copy.text_write = self.text_write
+        copy.history = self.history + writes
+        copy.registers |= {applied.write.field: applied for applied in writes}
+        copy._hash = None  # noqa: SLF001 - our own class
+        return copy
+
     def set_text(self, text: str) -> None:
         """Sets the description to the text that loro has merged."""
         self.text = text

@@ -12,11 +12,11 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coordq.base.names import check_name
 from coordq.coordination.plans.crdt.conflicts import LostWrites, stale_reads
@@ -31,7 +31,7 @@ from coordq.coordination.plans.crdt.edits import (
 )
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_index import ItemIndex
-from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
+from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
 from coordq.coordination.plans.crdt.loro_document import Clock, includes, is_peer_blocked
 from coordq.coordination.plans.crdt.rebase import (
     OwnEdit,
@@ -46,6 +46,7 @@ from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.similar_titles import SimilarTitles
+from coordq.coordination.plans.tasks.model import START_FIELDS
 from coordq.errors import (
     ClientClosed,
     InvalidInput,
@@ -286,6 +287,25 @@ class Replica:
             if self.on_edit is not None:
                 self.on_edit()
             return not_repeated
+
+    def show(self, item: str, values: Mapping[str, Any], *, by: str) -> None:
+        """Lays values over the fields of an item in a read-only copy. None unsets a field."""
+        writes = [
+            check_write(FieldWrite(item, field, "unset" if value is None else "set", value))
+            for field, value in values.items()
+        ]
+        with self.lock:
+            at_ms = self._now_ms()
+            applied = [AppliedWrite(IN_SNAPSHOT, write, "", by, at_ms) for write in writes]
+            self.generation.show(item, applied)
+            self._stale_checked = -1
+
+    def show_stored(self, item: str) -> None:
+        """Undoes `show`, and forgets the item's late edits."""
+        with self.lock:
+            self.show(item, {}, by="")
+            for field in START_FIELDS:
+                self._late_edits.pop((item, field), None)
 
     def _note_origins(self, edit: PlanEdit) -> None:
         added = [write.item for write in edit.writes if write.adds_item]

@@ -13,6 +13,7 @@ from contextlib import suppress
 from coordq.base.ids import new_id
 from coordq.coordination.plans import calls
 from coordq.coordination.plans.replication import storage
+from coordq.coordination.plans.replication.replica_cache import ReplicaCache
 from coordq.coordination.plans.replication.replica_sync import ReplicaSync
 from coordq.coordination.plans.replication.replicator import Replicator
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
@@ -29,6 +30,8 @@ class OpenPlans:
 
     def __init__(self, address: RedisURL, shards: int, redis_timeout_s: float | None) -> None:
         self.thread = LoopThread()
+        self.kept = ReplicaCache(self.thread)
+        """The replicas that a server keeps between calls; see `kept_plan.py` and `kept_copy.py`."""
         self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-plans")
         self._engine.shards = shards
         self._engine.loss_detector.start_watching(shards)
@@ -38,6 +41,17 @@ class OpenPlans:
         self, name: str, me: str, wanted: calls.PlanOptions, *, create: bool
     ) -> Replicator:
         """Loads a plan, and starts its background work."""
+        replicator = await self.load(name, me, wanted, create=create)
+        self._open.add(replicator)
+        await replicator.start()
+        with suppress(CoordqError):  # The replicator retries in the background, and logs errors.
+            await replicator.follower.follow()
+        return replicator
+
+    async def load(
+        self, name: str, me: str, wanted: calls.PlanOptions, *, create: bool
+    ) -> Replicator:
+        """Returns a replica that syncs only when it is asked to."""
         engine = self._engine
         cursor = first_cursor(name, engine.shards)
         # Create a throwaway replica, so that an invalid agent name or a missing package raises
@@ -53,12 +67,7 @@ class OpenPlans:
                 f"Plan {name!r} was created with another conflict_window. Leave it out.",
                 option="conflict_window",
             )
-        replicator = Replicator(engine, ReplicaSync(engine, stored, me, options))
-        self._open.add(replicator)
-        await replicator.start()
-        with suppress(CoordqError):  # The replicator retries in the background, and logs errors.
-            await replicator.follower.follow()
-        return replicator
+        return Replicator(engine, ReplicaSync(engine, stored, me, options))
 
     async def close_plan(self, replicator: Replicator) -> None:
         """Sends a plan's remaining edits, and closes the plan.
@@ -72,6 +81,7 @@ class OpenPlans:
 
     def close(self) -> None:
         """Closes all plans and ends the thread; blocks until then."""
+        self.kept.clear()
         self.thread.close(self._close_all)
 
     async def _close_all(self) -> None:

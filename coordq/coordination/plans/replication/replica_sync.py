@@ -74,6 +74,14 @@ class ReplicaSync:
             if self.cursor.is_at_end and page.status != "missing":
                 return
 
+    async def resume(self) -> bool:
+        """Like `receive`, but returns False instead of reloading or restoring the plan."""
+        news = await storage.read_after(self._engine, self.cursor)
+        if news:
+            self._merge(news.deltas)
+            self.cursor = news.cursor
+        return news is not None
+
     async def send(self) -> None:
         """Sends one batch of local edits to Redis, and merges the edits of other replicas.
 

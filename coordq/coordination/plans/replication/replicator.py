@@ -61,7 +61,9 @@ class Replicator:
         self.exchange = exchange
         self.replica = exchange.replica
         self.name = exchange.cursor.name
-        self.is_online = self.is_closed = False
+        self.is_online = True
+        self.is_closed = False
+        self._is_started = False
         self._loop = asyncio.get_running_loop()
         self._tasks = BackgroundTasks()
         self._exchange_lock = asyncio.Lock()
@@ -128,8 +130,8 @@ class Replicator:
 
     async def start(self) -> None:
         """Starts the background tasks, unless they are already running."""
-        if not self.is_online:
-            self.is_online = True
+        if not self._is_started:
+            self.is_online = self._is_started = True
             self._edited.set()
             self._tasks.keep_running(lambda: self._repeat(self._send_when_edited))
             self._tasks.keep_running(lambda: self._repeat(self._receive_when_written))
@@ -137,12 +139,16 @@ class Replicator:
 
     async def stop(self) -> None:
         """Stops syncing in the background. Unsent edits remain only in the local replica."""
-        self.is_online = False
+        self.is_online = self._is_started = False
         await self._tasks.close()
 
     async def catch_up(self) -> None:
         """Receives the edits that Redis has, and sends nothing."""
         await self._run_locked(self.exchange.receive)
+
+    async def resume(self) -> bool:
+        """Receives the edits that Redis has, unless the plan has to be loaded again (False)."""
+        return await self._run_locked(self.exchange.resume)
 
     async def sync(self) -> None:
         """Sends all local edits made so far, and receives all edits that Redis has."""

@@ -49,6 +49,22 @@ async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
             )
 
 
+async def read_after(engine: AsyncEngine, cursor: PlanCursor) -> calls.DeltaPage | None:
+    """Reads all deltas after a cursor.
+
+    Returns None if the plan has been trimmed, deleted or replaced, or if Redis has lost edits.
+    """
+    deltas: list[bytes] = []
+    while True:
+        page = await engine.run(calls.exchange(cursor))
+        if page.status != "read" or page.cursor.id != cursor.id:
+            return None
+        cursor = page.cursor
+        deltas += page.deltas
+        if cursor.is_at_end:
+            return calls.DeltaPage("read", cursor, deltas)
+
+
 async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
     """Reads a plan's options. It uses no script, so it also works for a read-only Redis user."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from coordq.coordination.plans.crdt.item_index import ItemIndex, options_text
 from coordq.coordination.plans.tasks.model import FREE_STATUSES, ItemTask
-from coordq.coordination.plans.tasks.readiness import readiness_error
+from coordq.coordination.plans.tasks.readiness import locked_index, readiness_error
 from coordq.work.tasks.options.table import PRIORITIES
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ class ClaimOrder:
 
     def __init__(self, plan: PlanView, me: Claimant, tasks: Mapping[str, ItemTask]) -> None:
         self._plan = plan
-        self._replica = plan._replica  # noqa: SLF001 - this module is a part of the plan
         self._me = me
         self._released = {name for name, task in tasks.items() if task.is_free}
         """The items that have a placeholder task which nobody holds."""
@@ -40,8 +39,7 @@ class ClaimOrder:
         Each call looks at the plan again, because each attempt syncs it, and may reveal that other
         agents have taken more items.
         """
-        with self._replica.lock:
-            index = self._replica.index
+        with locked_index(self._plan) as index:
             sizes = dict(self._candidates(index, at_random=at_random))
             names = index.in_order(sizes)
             if at_random:  # Give each item the same chance, whatever the size of its group.

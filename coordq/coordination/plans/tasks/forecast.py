@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
+from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import ItemForecast
 from coordq.coordination.plans.tasks.model import ItemTask
 from coordq.work.tasks.options.values import DURATION_MAX_S
+
+_FIELDS: Final = ("status", "progress", "estimate", "task", "after")
+
+
+def forecast_fields(plan: PlanView) -> dict[str, dict[str, Any]]:
+    """Returns a consistent copy of the fields that `forecast_item` needs, by item."""
+    with plan._replica.lock:  # noqa: SLF001 - this module is a part of the plan
+        return {item.id: {field: getattr(item, field) for field in _FIELDS} for item in plan}
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:

@@ -151,3 +151,20 @@ def copy_task(replica: Replica, item: str, task: ItemTask | None) -> None:
                     current.update(**values)
             except InvalidInput as error:
                 log_unreadable("task of item", item, error)
+
+
+def show_task(replica: Replica, item: str, task: ItemTask | None) -> None:
+    """Gives the item of a read-only copy the state of its task, without making an edit."""
+    with replica.lock:
+        replica.show_stored(item)
+        if task is None:
+            return
+        # Look for edits that came too late to affect the task, but only if the item has this task's
+        # ID. Any other task may have started after the copy's edits were read. The copy's outdated
+        # fields would then be mistaken for late edits.
+        if replica.generation.item(item).value("task_id") == task.id:
+            replica.add_late_edits(late_edits(replica, task))
+        try:
+            replica.show(item, fields_to_change(replica, item, task), by=f"task:{task.id}")
+        except InvalidInput as error:
+            log_unreadable("task of item", item, error)

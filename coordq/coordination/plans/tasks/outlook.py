@@ -10,6 +10,7 @@ from coordq.base.wording import join_names
 from coordq.coordination.plans.crdt.item_index import Stage
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES
+from coordq.coordination.plans.tasks.readiness import locked_index
 from coordq.work.tasks.progress import Progress, make_progress
 
 NAMED_MAX: Final = 5
@@ -86,9 +87,7 @@ class PlanOutlook:
 
 def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
     """Groups the items by state. Items in `refused` could not start, and count as failed."""
-    replica = plan._replica  # noqa: SLF001 - this module is a part of the plan
-    with replica.lock:
-        index = replica.index
+    with locked_index(plan) as index:
         stages = index.by_stage
 
         def names(stage: Stage) -> list[str]:

@@ -1,10 +1,9 @@
 """Decides whether an item may be started or claimed, and explains why not."""
 
-# ruff: noqa: SLF001 - this module is a part of the plan
-
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from textwrap import shorten
 from typing import TYPE_CHECKING
 
@@ -13,14 +12,22 @@ from coordq.coordination.plans.tasks.model import ENDED_STATUSES
 from coordq.errors import Conflict, CoordqError, InvalidInput
 
 if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.item_index import ItemIndex
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.calls import Claimant
 
 
+@contextmanager
+def locked_index(plan: PlanView) -> Iterator[ItemIndex]:
+    """Yields the index of a plan's items. Do not await in the block, since it holds a lock."""
+    with plan._replica.lock:  # noqa: SLF001 - this module is a part of the plan
+        yield plan._replica.index  # noqa: SLF001
+
+
 def blockers_of(plan: PlanView, item: str) -> list[str]:
     """Returns the items that `item` must wait for; see `ItemIndex.blockers`."""
-    with plan._replica.lock:
-        return plan._replica.index.blockers(item)
+    with locked_index(plan) as index:
+        return index.blockers(item)
 
 
 def waiting_items(plan: PlanView, items: Iterable[str] | None = None) -> dict[str, list[str]]:
@@ -29,8 +36,7 @@ def waiting_items(plan: PlanView, items: Iterable[str] | None = None) -> dict[st
     Args:
         items: The items to look at. By default, all.
     """
-    with plan._replica.lock:
-        index = plan._replica.index
+    with locked_index(plan) as index:
         names = index.unfinished.names("waiting") if items is None else items
         return {name: others for name in names if (others := index.waits_for(name))}
 

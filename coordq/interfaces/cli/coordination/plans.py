@@ -100,7 +100,7 @@ def plan_edit(
     with plan:
         if must_exist and item:
             _check_item(plan, name, item)
-        rounds = rounds_of(plan)
+        rounds = rounds_of(plan, edits)
         not_repeated = plan.update(edits)
     verbs = {one: "edited" if one in rounds else "added" for one in edits}
     verbs |= {one: "removed" for one in edits if one not in plan}

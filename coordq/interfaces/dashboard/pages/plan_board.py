@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from coordq.coordination.plans._sync.kept_copy import kept_copy
 from coordq.coordination.plans.items import STATUSES, PlanItem
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES, ItemTask
 from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
@@ -77,19 +78,19 @@ def load_board(visit: Visit) -> Context:
 
 
 def _read_plan(client: Client, name: str) -> Context:
-    plan = client.plans.get(name)
-    tasks = plan._tasks  # noqa: SLF001 - not for users
-    cards = [_ItemCard(item, tasks.get(item.id)) for item in plan]
-    return {
-        "cards": {card.item.id: card for card in cards},
-        "picture": _draw(name, cards),
-        "progress": plan.progress(),
-        "agents": _work_by_agent(cards),
-        "absent": _find_absent_assignees(client, cards),
-        "cost": sum(card.cost for card in cards),
-        "budget": _read_shared_budget(client, tasks.values()),
-        "conflicts": mask_edits(plan.conflicts())[::-1],
-    }
+    with kept_copy(client, name) as plan:
+        tasks = plan._tasks  # noqa: SLF001 - not for users
+        cards = [_ItemCard(item, tasks.get(item.id)) for item in plan]
+        return {
+            "cards": {card.item.id: card for card in cards},
+            "picture": _draw(name, cards),
+            "progress": plan.progress(),
+            "agents": _work_by_agent(cards),
+            "absent": _find_absent_assignees(client, cards),
+            "cost": sum(card.cost for card in cards),
+            "budget": _read_shared_budget(client, tasks.values()),
+            "conflicts": mask_edits(plan.conflicts())[::-1],
+        }
 
 
 def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:

@@ -48,6 +48,22 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
             )
 
 
+def read_after(engine: Engine, cursor: PlanCursor) -> calls.DeltaPage | None:
+    """Reads all deltas after a cursor.
+
+    Returns None if the plan was trimmed, deleted or created again since, or if Redis has lost edits.
+    """
+    deltas: list[bytes] = []
+    while True:
+        page = engine.run(calls.exchange(cursor))
+        if page.status != "read" or page.cursor.id != cursor.id:
+            return None
+        cursor = page.cursor
+        deltas += page.deltas
+        if cursor.is_at_end:
+            return calls.DeltaPage("read", cursor, deltas)
+
+
 def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
     """Reads a plan's options. It uses no script, so it also works for a read-only Redis user."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
