@@ -1,4 +1,4 @@
-"""Lends a server a replica of a plan, which is kept for the next call of the same agent.
+"""Lends a server or the driver a replica of a plan, which is kept for the same caller.
 
 A kept replica does nothing between two calls: it has no background work and no unsent edits. So it
 holds no connection, needs no closing, and never restores a plan that Redis no longer has.
@@ -85,6 +85,8 @@ async def _send_rest(plan: AsyncPlan) -> bool:
 
     Raises if an agent's edits cannot be sent. The replica is then closed, so they never arrive.
     """
+    if plan._replicator.is_closed:
+        return False
     if plan.unsent:
         try:
             await plan.sync()

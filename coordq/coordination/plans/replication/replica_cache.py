@@ -1,4 +1,4 @@
-"""Limits how many replicas a server keeps between its calls, and for how long."""
+"""Limits how many replicas a process keeps between calls, and for how long."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
+from contextvars import Context
 from typing import Any, Final, NamedTuple, cast
 
 from coordq.engine.sync_loop_runner import LoopThread
@@ -42,7 +43,9 @@ class ReplicaCache:
         with self._lock:
             entry = self._entries.pop(key, None)
             if entry is None:
-                entry = _Entry(make(), self._thread.submit(lambda: self._expire(key)))
+                # Use an empty context, or the timer would keep the caller's data alive.
+                expiry = Context().run(self._thread.submit, lambda: self._expire(key))
+                entry = _Entry(make(), expiry)
             self._entries[key] = entry
             if len(self._entries) > KEPT_MAX:
                 self._entries.pop(next(iter(self._entries))).expiry.cancel()

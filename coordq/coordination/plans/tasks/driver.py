@@ -1,9 +1,9 @@
 """The driver: the handler of `coordq.plan`, which starts a plan's items as they become ready.
 
 The driver keeps no state, since the plan records which items were started. It therefore needs no
-replay after a crash or a deploy. While the plan changes quickly, the driver keeps its replica open
-and lends its slot to other tasks. Otherwise it snoozes until the next change; see
-lua/plan_tasks/lib/plan_changed.lua.
+replay after a crash or a deploy. While the plan changes quickly, the driver keeps running and lends
+its slot to other tasks. Otherwise it snoozes until the next change; see
+lua/plan_tasks/lib/plan_changed.lua. Its replica is kept meanwhile, which only saves loading it.
 """
 
 # ruff: noqa: SLF001 - the driver is a part of the plan, in a module that has no sync twin
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import islice
 from textwrap import shorten
 from typing import TYPE_CHECKING, Any, Final
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock, inline
 from coordq.base.handler_state import waiting
 from coordq.base.ids import created_ms, is_id, shard_of
+from coordq.coordination.plans.kept_plan import kept_plan
 from coordq.coordination.plans.tasks import calls
 from coordq.coordination.plans.tasks.driver_handover import become_driver
 from coordq.coordination.plans.tasks.item_updates import is_ended_by_hand, next_start
@@ -80,9 +81,17 @@ _log: Final = logging.getLogger("coordq.worker")
 async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
     """Returns the task IDs by item once the plan is done. Raises Snooze while work remains."""
     try:
-        async with await ctx.client.plans.open(name, me="coordq", create=False) as plan:
-            with waiting():
-                return await _PlanDriver(ctx, plan, again=again).run()
+        async with (
+            kept_plan(ctx.client, name, me="coordq", caller=ctx.task_id) as plan,
+            AsyncExitStack() as at_end,
+        ):
+            at_end.push_async_callback(plan.close)
+            try:
+                with waiting():
+                    return await _PlanDriver(ctx, plan, again=again).run()
+            except Snooze:
+                at_end.pop_all()  # Keep the replica, in case the task wakes up in this process.
+                raise
     except (ReadOnly, RedisFull, RedisUnreachable) as error:
         raise Snooze(TRY_AGAIN_S) from error  # Snooze, so that outages do not use up attempts.
     except MissingExtra as error:

@@ -51,7 +51,7 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
 def read_after(engine: Engine, cursor: PlanCursor) -> calls.DeltaPage | None:
     """Reads all deltas after a cursor.
 
-    Returns None if the plan was trimmed, deleted or created again since, or if Redis has lost edits.
+    Returns None if the plan has been trimmed, deleted or replaced, or if Redis has lost edits.
     """
     deltas: list[bytes] = []
     while True:
