@@ -414,3 +414,13 @@ def test_a_review_sends_the_draft_and_itself_back(client: Client) -> None:
     edit(client, draft=item("again", status="todo"), mail=item("mail", "ship", priority="high"))
     client.plans.run("release").result(WITHOUT_POLLING_S)
     assert worked == ["again", "mail"]
+
+
+def test_ready_items_start_in_the_order_of_the_plan(client: Client) -> None:
+    """The driver starts them concurrently, in more than one round."""
+    names = [f"i{number}" for number in range(130)]
+    edit(client, **{name: item(name) for name in names}, urgent=item("urgent", priority="high"))
+
+    client.plans.run("release").result(60)
+
+    assert list(client.plans.get("release")._tasks) == ["urgent", *names]

@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import AsyncExitStack, suppress
-from itertools import islice
+from itertools import groupby, islice, starmap
+from operator import itemgetter
 from textwrap import shorten
 from typing import TYPE_CHECKING, Any, Final
 
@@ -74,6 +75,7 @@ _WITHOUT_WAITING: Final[dict[str, Any]] = {"on_full_timeout": 0}
 
 Waiting for room would hold up all other items.
 """
+_START_TERMS: Final = itemgetter("priority", "task", "options")
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -245,18 +247,16 @@ class _PlanDriver:
             predecessors = {start.item: set(plan[start.item].after) for _, start in starts}
         all_predecessors = set[str]().union(*predecessors.values())
         unfinished = await self._find_unfinished(all_predecessors)
-        for fields, start in starts:
-            if predecessors[start.item] & unfinished:
-                continue
-            try:
-                with suppress_errors("plan-item-not-found"):
-                    await self._start(fields, start)
-            except PlanReorderedError:
+        starts = [one for one in starts if not predecessors[one[1].item] & unfinished]
+        # Concurrent starts share their round trips. Only items that are alike start together,
+        # because they take the same steps, and so reach their queue in the order of the plan.
+        for _, alike in groupby(starts, key=lambda one: _START_TERMS(one[0])):
+            errors = await asyncio.gather(*starmap(self._start, alike), return_exceptions=True)
+            for error in filter(None, errors):
+                if not isinstance(error, PlanReorderedError):
+                    raise error
+            if any(errors):
                 break
-            except QueueFull:
-                self._queue_full.add(start.item)
-            except InvalidInput as error:
-                self._refused[start.item] = error.message
         return None
 
     async def _find_unfinished(self, done_items: set[str]) -> set[str]:
@@ -276,6 +276,16 @@ class _PlanDriver:
         }
 
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
+        """Starts an item, or records why it cannot start. Raises PlanReorderedError."""
+        try:
+            with suppress_errors("plan-item-not-found"):
+                await self._start_task(fields, start)
+        except QueueFull:
+            self._queue_full.add(start.item)
+        except InvalidInput as error:
+            self._refused[start.item] = error.message
+
+    async def _start_task(self, fields: dict[str, Any], start: ItemStart) -> None:
         task = await self._plan._start_item(fields, _WITHOUT_WAITING, start)
         if task.id in self._started and not task.created:
             # This run has already started the item, yet the item still looks ready. So its task
