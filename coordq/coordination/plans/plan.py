@@ -333,12 +333,12 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         """Syncs, frees the items whose lease has expired, and returns the unfinished tasks."""
         await self._call(self._replicator.sync)
         await self._tasks.requeue_due()
-        tasks = await self._follow()
+        tasks = await self._copy_tasks()
         with self._replica.lock:
             unconfirmed = self._replicator.follower.unconfirmed_tasks()
             maybe_lost = [item for item in unconfirmed if self[item].status not in ENDED_STATUSES]
         if maybe_lost:
-            tasks |= await self._follow(maybe_lost)
+            tasks |= await self._copy_tasks(maybe_lost)
         return tasks
 
     async def _registered_profile(self) -> tuple[str, Collection[str]]:
@@ -370,7 +370,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         # Ignore errors while updating the item, because the caller must still receive its claim. A
         # later refresh will update the item.
         with suppress(CoordqError):
-            await self._follow([name])
+            await self._copy_tasks([name])
         return AsyncClaimedItem(self._client, held, self) if held else None
 
     async def _prepare_start(
@@ -395,7 +395,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             await self._call(self._replicator.sync)
             name = self[item].id
             earlier = {*self[item].after, *blockers_of(self, name)}
-            task = (await self._follow([name, *earlier])).get(name)
+            task = (await self._copy_tasks([name, *earlier])).get(name)
             with self._replica.lock:
                 # Continue only if Redis knows the item. That is certain if the edit that added the
                 # item existed before the sync above. If the item was added or re-added since then,
@@ -414,7 +414,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             return set(self._replica.generation.item(self[item].id).added_by)
 
     async def _started_task(self, name: str, result: EnqueueResult) -> ItemTask:
-        if task := (await self._follow([name])).get(name):
+        if task := (await self._copy_tasks([name])).get(name):
             return task
         raise UnrecognizedData(
             f"The task of item {self[name].id!r} is damaged, or was just detached. Forget it with "
@@ -481,6 +481,10 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
     async def _follow(self, items: list[str] | None = None) -> dict[str, ItemTask]:
         await self._call(self._replicator.catch_up)
+        return await self._copy_tasks(items)
+
+    async def _copy_tasks(self, items: list[str] | None = None) -> dict[str, ItemTask]:
+        """Does `_follow` for a caller that has just received all edits."""
         tasks = await self._call(lambda: self._replicator.follower.follow(items))
         if self._replica.unsent:
             # Send the task states that were just copied into the items. It is harmless if Redis

@@ -330,12 +330,12 @@ class Plan(PlanView, APIBase):
         """Syncs, frees the items whose lease has expired, and returns the unfinished tasks."""
         self._call(self._replicator.sync)
         self._tasks.requeue_due()
-        tasks = self._follow()
+        tasks = self._copy_tasks()
         with self._replica.lock:
             unconfirmed = self._replicator.follower.unconfirmed_tasks()
             maybe_lost = [item for item in unconfirmed if self[item].status not in ENDED_STATUSES]
         if maybe_lost:
-            tasks |= self._follow(maybe_lost)
+            tasks |= self._copy_tasks(maybe_lost)
         return tasks
 
     def _registered_profile(self) -> tuple[str, Collection[str]]:
@@ -365,7 +365,7 @@ class Plan(PlanView, APIBase):
         # Ignore errors while updating the item, because the caller must still receive its claim. A
         # later refresh will update the item.
         with suppress(CoordqError):
-            self._follow([name])
+            self._copy_tasks([name])
         return ClaimedItem(self._client, held, self) if held else None
 
     def _prepare_start(
@@ -390,7 +390,7 @@ class Plan(PlanView, APIBase):
             self._call(self._replicator.sync)
             name = self[item].id
             earlier = {*self[item].after, *blockers_of(self, name)}
-            task = (self._follow([name, *earlier])).get(name)
+            task = (self._copy_tasks([name, *earlier])).get(name)
             with self._replica.lock:
                 # Continue only if Redis knows the item. That is certain if the edit that added the
                 # item existed before the sync above. If the item was added or re-added since then,
@@ -409,7 +409,7 @@ class Plan(PlanView, APIBase):
             return set(self._replica.generation.item(self[item].id).added_by)
 
     def _started_task(self, name: str, result: EnqueueResult) -> ItemTask:
-        if task := (self._follow([name])).get(name):
+        if task := (self._copy_tasks([name])).get(name):
             return task
         raise UnrecognizedData(
             f"The task of item {self[name].id!r} is damaged, or was just detached. Forget it with "
@@ -476,6 +476,10 @@ class Plan(PlanView, APIBase):
 
     def _follow(self, items: list[str] | None = None) -> dict[str, ItemTask]:
         self._call(self._replicator.catch_up)
+        return self._copy_tasks(items)
+
+    def _copy_tasks(self, items: list[str] | None = None) -> dict[str, ItemTask]:
+        """Does `_follow` for a caller that has just received all edits."""
         tasks = self._call(lambda: self._replicator.follower.follow(items))
         if self._replica.unsent:
             # Send the task states that were just copied into the items. It is harmless if Redis
