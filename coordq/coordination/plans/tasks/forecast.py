@@ -11,13 +11,17 @@ from coordq.coordination.plans.progress import ItemForecast
 from coordq.coordination.plans.tasks.model import ItemTask
 from coordq.work.tasks.options.values import DURATION_MAX_S
 
-_FIELDS: Final = ("status", "progress", "estimate", "task", "after")
+_DEFAULTS: Final = {"status": "todo", "progress": 0, "estimate": None, "task": None, "after": ()}
 
 
 def forecast_fields(plan: PlanView) -> dict[str, dict[str, Any]]:
     """Returns a consistent copy of the fields that `forecast_item` needs, by item."""
-    with plan._replica.lock:  # noqa: SLF001 - this module is a part of the plan
-        return {item.id: {field: getattr(item, field) for field in _FIELDS} for item in plan}
+    replica = plan._replica  # noqa: SLF001 - this module is a part of the plan
+    with replica.lock:
+        return {
+            state.name: {field: state.value(field, default) for field, default in _DEFAULTS.items()}
+            for state in map(replica.generation.item, plan.ids())
+        }
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.coordination.plans._sync.kept_copy import kept_copy
 from coordq.coordination.plans.items import STATUSES, PlanItem
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES, ItemTask
+from coordq.coordination.plans.tasks.readiness import locked_index
 from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
@@ -18,6 +19,7 @@ from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.coordination.plans.crdt.item_index import ItemFacts
     from coordq.work.tasks.calls.budgets import Budget
 
 COLUMNS: Final = ("todo", "queued", "active", "blocked", "done")
@@ -28,13 +30,11 @@ COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "can
 @dataclass(frozen=True, slots=True)
 class _ItemCard:
     item: PlanItem
+    facts: ItemFacts
+    """The few fields that are needed of every item. The others are read only if it is shown."""
     task: ItemTask | None
-
-    @property
-    def agent(self) -> str:
-        """The agent that claimed the item, or else the item's assignee, or else ""."""
-        worker = self.task.worker if self.task else None
-        return worker or self.item.assignee or ""
+    agent: str
+    """The agent that claimed the item, or else the item's assignee, or else ""."""
 
     @property
     def cost(self) -> float:
@@ -60,8 +60,9 @@ def load_board(visit: Visit) -> Context:
     columns: dict[str, list[_ItemCard]] = {name: [] for name in COLUMNS}
     for item_id in group.members if group else cards:
         card = cards[item_id]
-        if params["agent"] in {"", card.agent} and visit.matches(item_id, card.item.title):
-            columns[COLUMN_OF.get(card.item.status, "active")].append(card)
+        matches = not params["q"] or visit.matches(item_id, card.item.title)
+        if matches and params["agent"] in {"", card.agent}:
+            columns[COLUMN_OF.get(card.facts.status, "active")].append(card)
     pages = {name: visit.slice(column, name) for name, column in columns.items()}
     # Progress reports and restart counts need Redis calls for each item, so they are read only for
     # the items on the current page.
@@ -80,7 +81,8 @@ def load_board(visit: Visit) -> Context:
 def _read_plan(client: Client, name: str) -> Context:
     with kept_copy(client, name) as plan:
         tasks = plan._tasks  # noqa: SLF001 - not for users
-        cards = [_ItemCard(item, tasks.get(item.id)) for item in plan]
+        with locked_index(plan) as index:
+            cards = [_make_card(item, index.facts[item.id], tasks.get(item.id)) for item in plan]
         return {
             "cards": {card.item.id: card for card in cards},
             "picture": _draw(name, cards),
@@ -93,6 +95,11 @@ def _read_plan(client: Client, name: str) -> Context:
         }
 
 
+def _make_card(item: PlanItem, facts: ItemFacts, task: ItemTask | None) -> _ItemCard:
+    worker = task.worker if task else None
+    return _ItemCard(item, facts, task, worker or item.assignee or "")
+
+
 def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:
     """Lays out a plan's graph. Returns None if the plan is empty or has a cycle."""
     ids = {card.item.id for card in cards}
@@ -101,11 +108,12 @@ def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:
     notes = {}
     for card in cards:
         item = card.item
-        kind = str(item.task or item.role or "items")
-        state = item.status if item.status in STATUSES else "running"
+        status = card.facts.status
+        kind = str(item.task or card.facts.terms.role or "items")
+        state = status if status in STATUSES else "running"
         nodes.append(RenderNode(item.id, item.id, kind, state=state))
-        edges += [RenderEdge(earlier, item.id) for earlier in item.after if earlier in ids]
-        notes[item.id] = f"{item.status} · {card.agent}" if card.agent else item.status
+        edges += [RenderEdge(earlier, item.id) for earlier in card.facts.after if earlier in ids]
+        notes[item.id] = f"{status} · {card.agent}" if card.agent else status
     try:
         return draw_plan(Graph(name, tuple(nodes), tuple(edges)), notes) if nodes else None
     except InvalidFlow:
@@ -117,7 +125,7 @@ def _work_by_agent(cards: Sequence[_ItemCard]) -> list[_AgentWork]:
     for card in cards:
         work = agents.setdefault(card.agent, _AgentWork(card.agent))
         work.cost += card.cost
-        status = card.item.status
+        status = card.facts.status
         if status == "done":
             work.done += 1
         elif status in FREE_STATUSES:
@@ -129,7 +137,7 @@ def _work_by_agent(cards: Sequence[_ItemCard]) -> list[_AgentWork]:
 
 def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[str]:
     """Returns the agents that have queued plan items assigned to them but are not online."""
-    queued = (card.item for card in cards if card.item.status == "queued")
+    queued = (card.item for card in cards if card.facts.status == "queued")
     awaited = {str(item.assignee) for item in queued if item.is_assigned}
     if not awaited:
         return []
