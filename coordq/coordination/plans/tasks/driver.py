@@ -248,9 +248,10 @@ class _PlanDriver:
         all_predecessors = set[str]().union(*predecessors.values())
         unfinished = await self._find_unfinished(all_predecessors)
         starts = [one for one in starts if not predecessors[one[1].item] & unfinished]
-        # Concurrent starts share their round trips. Only items that are alike start together,
-        # because they take the same steps, and so reach their queue in the order of the plan.
-        for _, alike in groupby(starts, key=lambda one: _START_TERMS(one[0])):
+        # Concurrent starts share their round trips. They reach their queue in the order of the plan
+        # only if they take the same steps, so they must be alike, and there must be just one shard.
+        terms = _START_TERMS if self._engine.shards == 1 else itemgetter("id")
+        for _, alike in groupby(starts, key=lambda one: terms(one[0])):
             errors = await asyncio.gather(*starmap(self._start, alike), return_exceptions=True)
             for error in filter(None, errors):
                 if not isinstance(error, PlanReorderedError):
