@@ -279,7 +279,9 @@ async def claim_item(
             task = await replica.claim(
                 item or ..., role=me.role, capabilities=me.capabilities, lease=lease
             )
-            await asyncio.sleep(0 if task else pause_s)
+            if pause_s and not task:
+                await asyncio.sleep(pause_s)
+                await replica.sync()  # The next check of permissions must see the new items.
             return task
 
         if task := await ctx.wait_for(claim, wait, agent=me.name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -14,11 +15,12 @@ import coordq
 from coordq.coordination.plans.kept_copy import kept_copy
 from coordq.coordination.plans.kept_plan import kept_plan
 from coordq.coordination.plans.replication import replica_cache
+from coordq.coordination.plans.tasks.claim_order import ClaimOrder
 from coordq.coordination.plans.tasks.model import RESTRICTED_EDITOR
 from coordq.coordination.plans.tasks.readiness import waiting_items
 from coordq.errors import Conflict, CoordqError
 from coordq.interfaces.mcp.runner import ToolRunner
-from tests.coordination.plans.item_reads import item_reads
+from tests.coordination.plans.item_reads import calls_of, item_reads
 from tests.coordination.plans.plan_fleet import PlanFleet
 from tests.interfaces.mcp.in_process import CALLERS, ToolCaller
 from tests.waiting import wait_until_async
@@ -145,6 +147,24 @@ async def test_permissions_are_checked_on_each_call(fleet: PlanFleet) -> None:
 
         assert "permission-denied" in await narrow.error("plan_show", plan="p")
         assert "permission-denied" in await narrow.error("plan_edit", plan="p", items={"c": {}})
+
+
+async def test_a_waiting_claim_checks_new_items(fleet: PlanFleet) -> None:
+    """A tenant's item arrives while a restricted token pauses between two attempts."""
+    with fleet.open("lead") as plan:
+        plan.add("other", role="ops")
+        plan.sync()
+        async with serving(fleet) as call:
+            narrow = call.of("narrow")
+            await narrow("agent_register")
+            with calls_of(ClaimOrder.take) as attempts:
+                waiting = asyncio.create_task(narrow.error("task_claim", plan="p", wait=20))
+                await wait_until_async(lambda: attempts)
+            plan.add("secret", options={"tenant": "acme"})
+            plan.sync()
+
+            assert "permission-denied" in await waiting
+            assert fleet.client.plans.get("p")["secret"].task_id is None
 
 
 async def test_the_least_recently_used_replica_is_dropped(fleet: PlanFleet) -> None:
