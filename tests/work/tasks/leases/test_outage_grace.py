@@ -8,6 +8,7 @@ import pytest
 
 from coordq.work.claims.calls import Claimant, list_ready_routes
 from coordq.work.tasks.calls.heartbeat import watch_leases
+from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
 LEASE_MS = 60_000
@@ -100,6 +101,8 @@ def test_an_outside_agent_gets_as_much_time_as_the_outage_took(shard: ShardClien
     cut_off, gone = (shard.claim_only(claimant=f"{name}:a") for name in ("ada", "bob"))
     shard.expire_leases(cut_off, ago_ms=1000)
     shard.expire_leases(gone, ago_ms=50_000)
+    claimed_ms = shard.now_ms()
+    wait_until(lambda: shard.now_ms() > claimed_ms)  # a claim from after the outage gets nothing
     now_ms = shard.now_ms()
     shard.execute("HSET", shard.key("outage"), "since", now_ms - 40_000, "until", now_ms)
 
