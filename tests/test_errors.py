@@ -77,6 +77,7 @@ EXPECTED = {
     "invalid-routes": ("InvalidInput", 2),
     "invalid-schedule": ("InvalidInput", 2),
     "invalid-setting": ("InvalidSetting", 2),
+    "job-not-found": ("NotFound", 3),
     "missing-extra": ("MissingExtra", 2),
     "invalid-signing-key": ("InvalidInput", 2),
     "invalid-time": ("InvalidOption", 2),

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
 
 
-class _Slot:
+class _KeptCopy:
     def __init__(self) -> None:
         self.lock = Lock()
         self.copy: AsyncPlanCopy | None = None
@@ -35,7 +35,7 @@ async def kept_copy(client: AsyncClient, name: str) -> AsyncIterator[AsyncPlanCo
     """
     cache = client.plans._open_plans.get().kept
     key = "copy", lock_scope(), name
-    slot = cache.get(key, _Slot)
+    slot = cache.get(key, _KeptCopy)
     async with slot.lock:
         # Empty the slot meanwhile, so that a copy is dropped if its update is interrupted.
         copy, slot.copy = slot.copy, None

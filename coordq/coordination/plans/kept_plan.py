@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _Slot:
+class _KeptReplica:
     plan: AsyncPlan | None = None
 
 
@@ -44,7 +44,7 @@ async def kept_plan(
     """
     cache = client.plans._open_plans.get().kept
     key = "replica", caller, me, name
-    slot = cache.get(key, _Slot)
+    slot = cache.get(key, _KeptReplica)
     # Empty the slot meanwhile, so that a concurrent call of the agent loads a replica of its own.
     plan, slot.plan = slot.plan, None
     try:

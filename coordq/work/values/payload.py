@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
+from itertools import filterfalse
 from typing import Any, Final
 
 from pydantic_core import to_json
@@ -13,7 +14,6 @@ from pydantic_core import to_json
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidArguments, too_large
 from coordq.work.values.blob_reference import INLINE_MAX
-from coordq.work.values.plain_json import is_plain_json
 
 PAYLOAD_MAX: Final = INLINE_MAX
 """The maximum size of a task's arguments or result in Redis, in bytes of JSON."""
@@ -27,6 +27,11 @@ The limit ensures that checking a cyclic structure terminates.
 
 FLAT: Final = frozenset({str, int, bool, type(None)})
 """The types whose values need no check."""
+_PLAIN_DEPTH_MAX: Final = 32
+_PLAIN_INT_BITS_MAX: Final = 1024
+
+PartsOf = Callable[[object], Collection[object] | None]
+"""Returns the values inside an object, or None if it has none. Raises if the object is invalid."""
 
 
 def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
@@ -131,3 +136,69 @@ def _find_problem(path: str, value: Any, *, allow_models: bool) -> str:
 def _refused(name: str, why: str) -> InvalidArguments:
     message = f"The arguments of task {name!r} cannot be sent: {why}."
     return InvalidArguments(message, task=name, problem=why)
+
+
+def is_plain_json(value: object, parts_of_other: PartsOf | None = None) -> bool:
+    """Returns True if `value` certainly has nothing that JSON cannot represent.
+
+    `why_not_json` and `check_json` track paths and repeated parts in order to explain a problem,
+    which makes them several times slower. They decide whenever this function is in doubt.
+
+    Args:
+        parts_of_other: Checks values of other types than JSON's own, such as models. By default,
+            the result for such a value is False.
+    """
+    level = [value]
+    values_left = VALUES_MAX
+    for _ in range(_PLAIN_DEPTH_MAX):
+        try:
+            inside = _next_level(level, values_left, parts_of_other)
+        except Exception:  # noqa: BLE001 - the detailed check reports the first problem
+            return False
+        if not inside:
+            return inside is not None
+        level = inside
+        values_left -= len(level)
+    return False
+
+
+def _next_level(
+    level: list[Any], values_max: int, parts_of_other: PartsOf | None
+) -> list[Any] | None:
+    """Checks the values of one nesting level. Returns the values inside them, or None if in doubt.
+
+    Raises UnicodeEncodeError for a string with half a surrogate pair.
+    """
+    inside: list[Any] = []
+    keys: list[Any] = []
+    for item in level:
+        kind = type(item)
+        if kind is str:
+            is_valid = item.isascii() or item.encode()
+        elif kind is int:
+            is_valid = item.bit_length() <= _PLAIN_INT_BITS_MAX
+        elif kind is float:
+            is_valid = math.isfinite(item)
+        elif item is None or kind is bool:
+            continue
+        else:
+            if kind is dict:
+                keys += item
+                inside += item.values()
+            elif kind is list or kind is tuple:
+                inside += item
+            elif parts_of_other is not None:
+                inside += parts_of_other(item) or ()
+            else:
+                return None
+            is_valid = len(inside) <= values_max
+        if not is_valid:
+            return None
+    return inside if not keys or _are_strings(keys) else None
+
+
+def _are_strings(keys: list[Any]) -> bool:
+    """Returns whether all keys are strings. Raises UnicodeEncodeError like `_next_level`."""
+    if set(map(type, keys)) != {str}:
+        return False
+    return all(map(str.encode, filterfalse(str.isascii, keys)))

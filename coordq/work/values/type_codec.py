@@ -23,8 +23,7 @@ from typing import Any, Final
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.values.numeric_dates import reject_numeric_dates
-from coordq.work.values.payload import DEPTH_MAX
-from coordq.work.values.plain_json import is_plain_json
+from coordq.work.values.payload import DEPTH_MAX, is_plain_json
 from coordq.work.values.portable_schema import portable_schema
 from coordq.work.values.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.values.secret_arguments import unmask

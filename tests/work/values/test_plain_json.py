@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordq.work.values.payload import DEPTH_MAX, why_not_json
-from coordq.work.values.plain_json import is_plain_json
+from coordq.work.values.payload import DEPTH_MAX, is_plain_json, why_not_json
 from coordq.work.values.type_codec import NotJSONSerializable, check_json
 
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
 
 
-class _Slot:
+class _KeptCopy:
     def __init__(self) -> None:
         self.lock = Lock()
         self.copy: PlanCopy | None = None
@@ -35,7 +35,7 @@ def kept_copy(client: Client, name: str) -> Iterator[PlanCopy]:
     """
     cache = client.plans._open_plans.get().kept
     key = "copy", lock_scope(), name
-    slot = cache.get(key, _Slot)
+    slot = cache.get(key, _KeptCopy)
     with slot.lock:
         # Empty the slot meanwhile, so that a copy is dropped if its update is interrupted.
         copy, slot.copy = slot.copy, None

@@ -19,7 +19,7 @@ This limits how long a deleted or erased plan stays in the server's memory.
 """
 
 
-class _Entry(NamedTuple):
+class _CachedReplica(NamedTuple):
     value: Any
     expiry: Future[None]
 
@@ -33,7 +33,7 @@ class ReplicaCache:
     def __init__(self, thread: LoopThread) -> None:
         self._thread = thread
         self._lock = threading.Lock()
-        self._entries: dict[Hashable, _Entry] = {}
+        self._entries: dict[Hashable, _CachedReplica] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -45,7 +45,7 @@ class ReplicaCache:
             if entry is None:
                 # Use an empty context, or the timer would keep the caller's data alive.
                 expiry = Context().run(self._thread.submit, lambda: self._expire(key))
-                entry = _Entry(make(), expiry)
+                entry = _CachedReplica(make(), expiry)
             self._entries[key] = entry
             if len(self._entries) > KEPT_MAX:
                 self._entries.pop(next(iter(self._entries))).expiry.cancel()

@@ -20,7 +20,6 @@ from coordq.base import settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.process.main_process import UNKNOWN_EXIT
 from coordq.work.worker.child.containment import forks
-from coordq.work.worker.child.running.outcomes import Crashed
 from coordq.work.worker.child_process import wait_for_exit
 from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
 
@@ -33,6 +32,10 @@ _START: Final = (
     "runpy.run_module('coordq.work.worker.child.containment.isolated_main', None, '__main__', "
     "alter_sys=True)"
 )
+
+
+class TemplateFailed(Exception):
+    """No process could be started. The only argument is an exit code."""
 
 
 class _LibraryTemplate:
@@ -68,7 +71,7 @@ class LibraryTemplates:
         """Returns a new process that has inherited `sock`.
 
         Raises:
-            Crashed: If a new template could not start or could not fork.
+            TemplateFailed: If a new template could not start or could not fork.
         """
         while True:
             is_new = not self._templates or not self._templates[-1].is_usable()
@@ -85,7 +88,7 @@ class LibraryTemplates:
                     code = await asyncio.shield(template.exit_code)
                 # systemd sends TERM to every process, even to one that cannot ignore it yet.
                 if code != -signal.SIGTERM:
-                    raise Crashed(code)
+                    raise TemplateFailed(code)
 
     def _replace(self) -> _LibraryTemplate:
         for old in self._templates:

@@ -48,7 +48,7 @@ from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.outcomes import Crashed
 from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
-from coordq.work.worker.preload.library_template import LibraryTemplates
+from coordq.work.worker.preload.library_template import LibraryTemplates, TemplateFailed
 
 if TYPE_CHECKING:
     from coordq.work.replay.context_protocols import ReporterProtocol
@@ -209,7 +209,10 @@ async def _fork(sock: socket.socket, isolation: Isolation) -> ForkedProcess:
             fork = ForkedProcess(isolation.template, ISOLATED, [sock.fileno()])
             if await fork.wait_for_start():
                 return fork
-    return await isolation.library_templates.fork(sock)
+    try:
+        return await isolation.library_templates.fork(sock)
+    except TemplateFailed as failure:
+        raise Crashed(*failure.args) from None
 
 
 async def _announce_drain(draining: Drain, writer: asyncio.StreamWriter) -> None:
