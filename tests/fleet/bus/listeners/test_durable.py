@@ -313,7 +313,7 @@ def test_a_deploy_from_durable_to_plain_loses_no_message(client: Client) -> None
 
 
 KILLED = """
-    import os, signal
+    import asyncio, os, signal
     from pathlib import Path
     from coordq import Agent, Context
     from coordq.fleet.bus.listeners import durable
@@ -341,6 +341,8 @@ KILLED = """
 
     @agent.on(durable=True, visibility_timeout=1)
     async def answer(ctx: Context, body: str) -> str:
+        if not any(HERE.glob("before settlement *")):
+            await asyncio.Event().wait()  # The first kill would repeat a step that it interrupts.
         await ctx.step("work", work)
         await ctx.session.say("said")
         die_once("after the turn")
