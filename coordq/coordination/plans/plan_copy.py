@@ -16,7 +16,7 @@ from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item, with_task
 from coordq.coordination.plans.tasks.item_tasks import ItemTasks
-from coordq.coordination.plans.tasks.item_updates import is_followed, show_task
+from coordq.coordination.plans.tasks.item_updates import is_followed, overlay_task
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
@@ -87,18 +87,18 @@ class AsyncPlanCopy(PlanView):
         tasks = await self._item_tasks.get(due)
         self._unsettled = [item for item, task in tasks.items() if not task.is_final]
 
-        def show_tasks() -> None:
+        def overlay_tasks() -> None:
             for item in started:
                 self._tasks.pop(item, None)
             for item in due:
                 task = tasks.get(item)
-                show_task(self._replica, item, task)
+                overlay_task(self._replica, item, task)
                 if task and is_followed(self._replica, task):
                     self._tasks[item] = task
                 else:
                     self._tasks.pop(item, None)
 
-        await run_in_thread(show_tasks)
+        await run_in_thread(overlay_tasks)
 
 
 async def read_copy(engine: AsyncEngine, name: str) -> AsyncPlanCopy:

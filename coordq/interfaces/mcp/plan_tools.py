@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from pydantic import Field
 
 from coordq.base.wording import did_you_mean
+from coordq.coordination.plans.cached_copy import cached_copy
+from coordq.coordination.plans.cached_plan import cached_plan
 from coordq.coordination.plans.crdt.replica import draft_plan
 from coordq.coordination.plans.items import STATUSES, PlanItem
-from coordq.coordination.plans.kept_copy import kept_copy
-from coordq.coordination.plans.kept_plan import kept_plan
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.tasks.readiness import locked_index, readiness_error, waiting_items
@@ -76,7 +76,7 @@ async def plan_show(
     await check_plan_access(ctx.policy, plan)
     # Read the events before the plan, so that the plan is at least as new as the cursor.
     news = await _wait_for_events(ctx, plan, cursor, wait, agent)
-    async with kept_copy(ctx.client, plan) as copy:
+    async with cached_copy(ctx.client, plan) as copy:
         await check_plan_access(ctx.policy, plan, copy)
         events = await _describe_events(ctx, copy, news)
         if item:
@@ -186,7 +186,9 @@ async def plan_edit(
     try_edit = partial(_try_on_draft, ctx, items)
     async with (
         edit_lock(ctx.client.engine, plan),
-        kept_plan(ctx.client, plan, me=me, caller=ctx.caller, before_creating=try_edit) as replica,
+        cached_plan(
+            ctx.client, plan, me=me, caller=ctx.caller, before_creating=try_edit
+        ) as replica,
     ):
         await check_plan_access(ctx.policy, plan, replica)
         _check_after(replica, items)
@@ -243,18 +245,18 @@ def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) 
     dependents_of = plan._replica.generation.dependents.dependents_of  # noqa: SLF001 - not for users
     orphans = sorted({later for name in removed for later in dependents_of(name)})
 
-    def is_left(name: str) -> bool:
+    def remains(name: str) -> bool:
         return name not in removed and (name in items or name in plan)
 
-    for name in filter(is_left, [*items, *orphans]):
+    for name in filter(remains, [*items, *orphans]):
         # Choose which of the item's dependencies (its `after` list) to check. If the edit sets
         # `after`, check the whole new list. Otherwise check only the dependencies that appear in
         # the edit as items, because the edit may be deleting those items.
         kept = [earlier for earlier in plan[name].after if earlier in items] if name in plan else []
         after = (items.get(name) or {}).get("after", kept)
         for other in after if isinstance(after, list) else [after]:
-            if isinstance(other, str) and not is_left(other):
-                left = filter(is_left, [*plan.ids(), *items])
+            if isinstance(other, str) and not remains(other):
+                left = filter(remains, [*plan.ids(), *items])
                 raise InvalidInput(
                     f"Item {name!r:.80} would come after {other!r:.80}, which would not be in the "
                     f"plan{did_you_mean(other, left) or '.'} Change its `after`, or add that item.",
@@ -267,7 +269,7 @@ async def claim_item(
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims the given item or the next matching item. Returns its task and the tool's answer."""
     await check_plan_access(ctx.policy, plan)
-    async with kept_plan(ctx.client, plan, me=me.name, caller=ctx.caller) as replica:
+    async with cached_plan(ctx.client, plan, me=me.name, caller=ctx.caller) as replica:
         obstacle = readiness_error(replica, item, me) if item else None
         # Reject an item that cannot be claimed, unless the obstacle is an unmet dependency. Leave
         # that case to `replica.claim`, whose error can also report a dependency cycle.

@@ -51,7 +51,7 @@ CONFIG: Final = {
     "ser_json_inf_nan": "constants",
 }
 _JSON_TYPES: Final = (str, int, float, NoneType, dict, list, tuple)
-_SCALARS: Final = (str, int, float)
+_SCALAR_BASES: Final = (str, int, float)
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _MASK: Final = b'"**********"'
 """What pydantic writes in place of a secret."""
@@ -113,7 +113,7 @@ def _check_value(item: object, *, exact: bool = False) -> Collection[object] | N
     """Validates one value, and returns its children, or None if it is not a container."""
     if item is None or item is True or item is False:
         return None
-    if isinstance(item, _SCALARS):
+    if isinstance(item, _SCALAR_BASES):
         _check_scalar(item)
         return None
     if isinstance(item, dict):

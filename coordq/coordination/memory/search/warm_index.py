@@ -78,8 +78,9 @@ class WarmIndex:
         outdated = []
         after = b""
         while page := await self._engine.run(calls.list_versions(after)):
-            for after, version in page.items():
-                entry_id = as_text(after)
+            after = next(reversed(page))
+            for raw_id, version in page.items():
+                entry_id = as_text(raw_id)
                 if entry_id not in held or b"%d" % held.pop(entry_id) != version:
                     outdated.append(entry_id)
         return [*held, *outdated]

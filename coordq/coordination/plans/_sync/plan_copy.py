@@ -15,7 +15,7 @@ from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item, with_task
-from coordq.coordination.plans.tasks.item_updates import is_followed, show_task
+from coordq.coordination.plans.tasks.item_updates import is_followed, overlay_task
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
 from coordq.engine.codes import PLANS
 from coordq.engine.sync_concurrency import run_in_thread
@@ -86,18 +86,18 @@ class PlanCopy(PlanView):
         tasks = self._item_tasks.get(due)
         self._unsettled = [item for item, task in tasks.items() if not task.is_final]
 
-        def show_tasks() -> None:
+        def overlay_tasks() -> None:
             for item in started:
                 self._tasks.pop(item, None)
             for item in due:
                 task = tasks.get(item)
-                show_task(self._replica, item, task)
+                overlay_task(self._replica, item, task)
                 if task and is_followed(self._replica, task):
                     self._tasks[item] = task
                 else:
                     self._tasks.pop(item, None)
 
-        run_in_thread(show_tasks)
+        run_in_thread(overlay_tasks)
 
 
 def read_copy(engine: Engine, name: str) -> PlanCopy:

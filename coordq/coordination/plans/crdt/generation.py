@@ -86,8 +86,8 @@ class PlanGeneration:
         """Writes wait here until their item is read, because parsing an item is expensive."""
         self._created: dict[str, tuple[EditPosition, int]] = {}
         """For each new item, its first edit, and the index of its first write in that edit."""
-        self._shown: dict[str, ItemState] = {}
-        """The states that a read-only copy shows instead of the stored states; see `show`."""
+        self._overlaid: dict[str, ItemState] = {}
+        """The states that a read-only copy shows instead of the stored states; see `overlay`."""
         self._snapshot_order: dict[str, int] = {}
         self._unindexed: set[str] = set()
         """The items that have changed since `take_changed` was called."""
@@ -101,16 +101,16 @@ class PlanGeneration:
         """Returns the state of an item or shared value, which is empty if it does not exist."""
         if name in self._unapplied:
             return self._item_to_change(name)
-        return self._shown.get(name) or self._parsed(name)
+        return self._overlaid.get(name) or self._parsed(name)
 
-    def show(self, name: str, writes: list[AppliedWrite]) -> None:
+    def overlay(self, name: str, writes: list[AppliedWrite]) -> None:
         """Makes an item look as if `writes` came last, until the next call or the next edit of it.
 
         The writes are no edits, so they can neither be sent nor conflict with a later edit.
         """
-        self._shown.pop(name, None)
+        self._overlaid.pop(name, None)
         if writes:
-            self._shown[name] = self.item(name).with_writes(writes)
+            self._overlaid[name] = self.item(name).with_writes(writes)
         self._unindexed.add(name)
 
     def _parsed(self, name: str) -> ItemState:
@@ -184,8 +184,8 @@ class PlanGeneration:
             rest = sum(self._parsed(name).content_hash() for name in unchanged)
         else:
             rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
-        for name, shown in self._shown.items():
-            rest += shown.content_hash() - self._parsed(name).content_hash()
+        for name, overlaid in self._overlaid.items():
+            rest += overlaid.content_hash() - self._parsed(name).content_hash()
         return (rest + sum(self._items[name].content_hash() for name in self._changed)) % (1 << 128)
 
     def first_texts(self, edit: PlanEdit) -> Iterator[tuple[Clock, bytes]]:
@@ -267,7 +267,7 @@ class PlanGeneration:
             self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
             self._unindexed.add(item)
-            self._shown.pop(item, None)
+            self._overlaid.pop(item, None)
             if item not in self.base.lines:
                 created = position, index
                 self._created[item] = min(created, self._created.get(item, created))

@@ -1,7 +1,7 @@
 """Knows which items are ready, waiting or done, without reading the whole plan each time.
 
 The index is built on first use. After that, an update reads only the items that have changed, and
-sorts their direct dependents again. The exception is a reopened item that has done dependents:
+regroups their direct dependents. The exception is a reopened item that has done dependents:
 while there is one, an update also visits the done items that come after it.
 """
 
@@ -27,7 +27,7 @@ A dropped item was cancelled on purpose before it started.
 """
 
 
-class ClaimTerms(NamedTuple):
+class ClaimCriteria(NamedTuple):
     """The fields that decide who may claim an item, and how urgent it is."""
 
     priority: str
@@ -48,7 +48,7 @@ class ItemFacts(NamedTuple):
     after: tuple[str, ...]
     was_reopened: bool
     has_tenant: bool
-    terms: ClaimTerms
+    criteria: ClaimCriteria
 
     @property
     def has_begun(self) -> bool:
@@ -67,7 +67,7 @@ class ItemIndex:
         self.by_status = OrderedGroups[str]()
         self.by_stage = OrderedGroups[Stage]()
         self.ready_by_priority = OrderedGroups[str]()
-        self.claimable = OrderedGroups[ClaimTerms]()
+        self.claimable = OrderedGroups[ClaimCriteria]()
         """The items with the status todo that name no task, and wait for no other item."""
         self.unfinished = OrderedGroups[Literal["waiting", "other"]]()
         """The items that are neither done nor cancelled, by whether they cannot begin yet."""
@@ -99,7 +99,7 @@ class ItemIndex:
         if has_outdated and (changed_inputs or not self._done.isdisjoint(affected)):
             affected |= dict.fromkeys(self._find_outdated())
         for name in affected:
-            self._sort(name)
+            self._regroup(name)
         self.is_built = True
 
     @property
@@ -192,7 +192,7 @@ class ItemIndex:
         has_done_dependent = not self._done.isdisjoint(self._dependents([name]))
         return not has_done_dependent or bool(self.blockers(name))
 
-    def _sort(self, name: str) -> None:
+    def _regroup(self, name: str) -> None:
         """Puts an item into its groups."""
         facts = self.facts.get(name)
         if facts is None:
@@ -213,8 +213,10 @@ class ItemIndex:
         self._all.put(name, order, "")
         self.by_status.put(name, order, facts.status)
         self.by_stage.put(name, order, stage)
-        self.ready_by_priority.put(name, order, facts.terms.priority if stage == "ready" else None)
-        self.claimable.put(name, order, facts.terms if is_claimable else None)
+        self.ready_by_priority.put(
+            name, order, facts.criteria.priority if stage == "ready" else None
+        )
+        self.claimable.put(name, order, facts.criteria if is_claimable else None)
         if facts.status in {"done", "cancelled"}:
             self.unfinished.put(name, order, None)
         else:
@@ -223,13 +225,13 @@ class ItemIndex:
 
 
 def options_text(options: object) -> str:
-    """Returns an item's options as `ClaimTerms` has them."""
+    """Returns an item's options as `ClaimCriteria` has them."""
     return json.dumps(options, sort_keys=True) if options else ""
 
 
 def _facts_of(state: ItemState, order: Order) -> ItemFacts:
     options = state.value("options")
-    terms = ClaimTerms(
+    criteria = ClaimCriteria(
         priority=state.value("priority", "normal"),
         assignee=state.value("assignee") if state.is_assigned else None,
         role=state.value("role"),
@@ -244,7 +246,7 @@ def _facts_of(state: ItemState, order: Order) -> ItemFacts:
         after=tuple(state.value("after", ())),
         was_reopened=was_reopened(state),
         has_tenant=bool(options and options.get("tenant")),
-        terms=terms,
+        criteria=criteria,
     )
 
 

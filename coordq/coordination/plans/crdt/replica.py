@@ -288,7 +288,7 @@ class Replica:
                 self.on_edit()
             return not_repeated
 
-    def show(self, item: str, values: Mapping[str, Any], *, by: str) -> None:
+    def overlay(self, item: str, values: Mapping[str, Any], *, by: str) -> None:
         """Lays values over the fields of an item in a read-only copy. None unsets a field."""
         writes = [
             check_write(FieldWrite(item, field, "unset" if value is None else "set", value))
@@ -297,13 +297,13 @@ class Replica:
         with self.lock:
             at_ms = self._now_ms()
             applied = [AppliedWrite(IN_SNAPSHOT, write, "", by, at_ms) for write in writes]
-            self.generation.show(item, applied)
+            self.generation.overlay(item, applied)
             self._stale_checked = -1
 
-    def show_stored(self, item: str) -> None:
-        """Undoes `show`, and forgets the item's late edits."""
+    def remove_overlay(self, item: str) -> None:
+        """Undoes `overlay`, and forgets the item's late edits."""
         with self.lock:
-            self.show(item, {}, by="")
+            self.overlay(item, {}, by="")
             for field in START_FIELDS:
                 self._late_edits.pop((item, field), None)
 

@@ -30,8 +30,8 @@ class OpenPlans:
 
     def __init__(self, address: RedisURL, shards: int, redis_timeout_s: float | None) -> None:
         self.thread = LoopThread()
-        self.kept = ReplicaCache(self.thread)
-        """The replicas that a server keeps between calls; see `kept_plan.py` and `kept_copy.py`."""
+        self.cache = ReplicaCache(self.thread)
+        """The replicas that are reused between calls; see `cached_plan.py` and `cached_copy.py`."""
         self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-plans")
         self._engine.shards = shards
         self._engine.loss_detector.start_watching(shards)
@@ -81,7 +81,7 @@ class OpenPlans:
 
     def close(self) -> None:
         """Closes all plans and ends the thread; blocks until then."""
-        self.kept.clear()
+        self.cache.clear()
         self.thread.close(self._close_all)
 
     async def _close_all(self) -> None:

@@ -11,15 +11,15 @@ from typing import Any, Final, NamedTuple, cast
 
 from coordq.engine.sync_loop_runner import LoopThread
 
-KEPT_MAX: Final = 32
-KEPT_S: Final = 600.0
+CACHED_MAX: Final = 32
+CACHED_S: Final = 600.0
 """How long a replica is kept after it was loaded, even if it is in constant use.
 
 This limits how long a deleted or erased plan stays in the server's memory.
 """
 
 
-class _CachedReplica(NamedTuple):
+class _CacheEntry(NamedTuple):
     value: Any
     expiry: Future[None]
 
@@ -33,7 +33,7 @@ class ReplicaCache:
     def __init__(self, thread: LoopThread) -> None:
         self._thread = thread
         self._lock = threading.Lock()
-        self._entries: dict[Hashable, _CachedReplica] = {}
+        self._entries: dict[Hashable, _CacheEntry] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -45,9 +45,9 @@ class ReplicaCache:
             if entry is None:
                 # Use an empty context, or the timer would keep the caller's data alive.
                 expiry = Context().run(self._thread.submit, lambda: self._expire(key))
-                entry = _CachedReplica(make(), expiry)
+                entry = _CacheEntry(make(), expiry)
             self._entries[key] = entry
-            if len(self._entries) > KEPT_MAX:
+            if len(self._entries) > CACHED_MAX:
                 self._entries.pop(next(iter(self._entries))).expiry.cancel()
             return cast("T", entry.value)
 
@@ -63,5 +63,5 @@ class ReplicaCache:
             self.discard(key)
 
     async def _expire(self, key: Hashable) -> None:
-        await asyncio.sleep(KEPT_S)
+        await asyncio.sleep(CACHED_S)
         self.discard(key)

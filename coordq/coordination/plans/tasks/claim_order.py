@@ -57,10 +57,10 @@ class ClaimOrder:
         self._limited.add(options_text(item.options))
 
     def _candidates(self, index: ItemIndex, *, at_random: bool) -> Iterator[tuple[str, int]]:
-        """Yields one item for each group of items with the same terms, and the group's size."""
+        """Yields one item for each group of items with the same criteria, and the group's size."""
         yield from ((name, 1) for name in self._released)
-        for terms, members in index.claimable.groups.items():
-            if terms.options in self._limited:
+        for criteria, members in index.claimable.groups.items():
+            if criteria.options in self._limited:
                 continue
             size = len(members)
             first = random.randrange(size) if at_random else 0
@@ -73,5 +73,9 @@ class ClaimOrder:
 
 def _rank(index: ItemIndex, name: str) -> tuple[bool, int, bool]:
     facts = index.facts[name]
-    may_wait_for_limit = facts.task_id and facts.terms.options
-    return not facts.terms.assignee, PRIORITIES.index(facts.terms.priority), not may_wait_for_limit
+    may_wait_for_limit = facts.task_id and facts.criteria.options
+    return (
+        not facts.criteria.assignee,
+        PRIORITIES.index(facts.criteria.priority),
+        not may_wait_for_limit,
+    )

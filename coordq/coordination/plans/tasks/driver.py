@@ -3,7 +3,7 @@
 The driver keeps no state, since the plan records which items were started. It therefore needs no
 replay after a crash or a deploy. While the plan changes quickly, the driver keeps running and lends
 its slot to other tasks. Otherwise it snoozes until the next change; see
-lua/plan_tasks/lib/plan_changed.lua. Its replica is kept meanwhile, which only saves loading it.
+lua/plan_tasks/lib/plan_changed.lua. Its replica stays cached, which only saves loading it.
 """
 
 # ruff: noqa: SLF001 - the driver is a part of the plan, in a module that has no sync twin
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock, inline
 from coordq.base.handler_state import waiting
 from coordq.base.ids import created_ms, is_id, shard_of
-from coordq.coordination.plans.kept_plan import kept_plan
+from coordq.coordination.plans.cached_plan import cached_plan
 from coordq.coordination.plans.tasks import calls
 from coordq.coordination.plans.tasks.driver_handover import become_driver
 from coordq.coordination.plans.tasks.item_updates import is_ended_by_hand, next_start
@@ -75,7 +75,7 @@ _WITHOUT_WAITING: Final[dict[str, Any]] = {"on_full_timeout": 0}
 
 Waiting for room would hold up all other items.
 """
-_START_TERMS: Final = itemgetter("priority", "task", "options")
+_START_KEY: Final = itemgetter("priority", "task", "options")
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -84,7 +84,7 @@ async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
     """Returns the task IDs by item once the plan is done. Raises Snooze while work remains."""
     try:
         async with (
-            kept_plan(ctx.client, name, me="coordq", caller=ctx.task_id) as plan,
+            cached_plan(ctx.client, name, me="coordq", caller=ctx.task_id) as plan,
             AsyncExitStack() as at_end,
         ):
             at_end.push_async_callback(plan.close)
@@ -247,11 +247,13 @@ class _PlanDriver:
             predecessors = {start.item: set(plan[start.item].after) for _, start in starts}
         all_predecessors = set[str]().union(*predecessors.values())
         unfinished = await self._find_unfinished(all_predecessors)
-        starts = [one for one in starts if not predecessors[one[1].item] & unfinished]
+        starts = [
+            (fields, start) for fields, start in starts if not predecessors[start.item] & unfinished
+        ]
         # Concurrent starts share their round trips. They reach their queue in the order of the plan
         # only if they take the same steps, so they must be alike, and there must be just one shard.
-        terms = _START_TERMS if self._engine.shards == 1 else itemgetter("id")
-        for _, alike in groupby(starts, key=lambda one: terms(one[0])):
+        key_of = _START_KEY if self._engine.shards == 1 else itemgetter("id")
+        for _, alike in groupby(starts, key=lambda one: key_of(one[0])):
             errors = await asyncio.gather(*starmap(self._start, alike), return_exceptions=True)
             for error in filter(None, errors):
                 if not isinstance(error, PlanReorderedError):

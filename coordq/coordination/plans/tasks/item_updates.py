@@ -153,10 +153,10 @@ def copy_task(replica: Replica, item: str, task: ItemTask | None) -> None:
                 log_unreadable("task of item", item, error)
 
 
-def show_task(replica: Replica, item: str, task: ItemTask | None) -> None:
+def overlay_task(replica: Replica, item: str, task: ItemTask | None) -> None:
     """Gives the item of a read-only copy the state of its task, without making an edit."""
     with replica.lock:
-        replica.show_stored(item)
+        replica.remove_overlay(item)
         if task is None:
             return
         # Look for edits that came too late to affect the task, but only if the item has this task's
@@ -165,6 +165,6 @@ def show_task(replica: Replica, item: str, task: ItemTask | None) -> None:
         if replica.generation.item(item).value("task_id") == task.id:
             replica.add_late_edits(late_edits(replica, task))
         try:
-            replica.show(item, fields_to_change(replica, item, task), by=f"task:{task.id}")
+            replica.overlay(item, fields_to_change(replica, item, task), by=f"task:{task.id}")
         except InvalidInput as error:
             log_unreadable("task of item", item, error)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from coordq.coordination.plans._sync.kept_copy import kept_copy
+from coordq.coordination.plans._sync.cached_copy import cached_copy
 from coordq.coordination.plans.items import STATUSES, PlanItem
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES, ItemTask
 from coordq.coordination.plans.tasks.readiness import locked_index
@@ -79,7 +79,7 @@ def load_board(visit: Visit) -> Context:
 
 
 def _read_plan(client: Client, name: str) -> Context:
-    with kept_copy(client, name) as plan:
+    with cached_copy(client, name) as plan:
         tasks = plan._tasks  # noqa: SLF001 - not for users
         with locked_index(plan) as index:
             cards = [_make_card(item, index.facts[item.id], tasks.get(item.id)) for item in plan]
@@ -109,7 +109,7 @@ def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:
     for card in cards:
         item = card.item
         status = card.facts.status
-        kind = str(item.task or card.facts.terms.role or "items")
+        kind = str(item.task or card.facts.criteria.role or "items")
         state = status if status in STATUSES else "running"
         nodes.append(RenderNode(item.id, item.id, kind, state=state))
         edges += [RenderEdge(earlier, item.id) for earlier in card.facts.after if earlier in ids]

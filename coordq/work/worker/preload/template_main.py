@@ -34,7 +34,7 @@ from coordq.work.worker.child_start import ChildStart, set_up_process
 from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer, blocking_socket
 from coordq.work.worker.preload.forked_process import CHILD
 from coordq.work.worker.preload.inherited import InheritedState
-from coordq.work.worker.preload.lazy_parts import TRACING_MODULES, load_library
+from coordq.work.worker.preload.warm_up import TRACING_MODULES, load_lazy_modules
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable
 
@@ -87,7 +87,7 @@ def _warm_up(application: LoadedApplication) -> None:
         application.prepare()
     for handler in builtin().handlers.values():
         handler.prepare()
-    load_library(TRACING_MODULES if wants_traces() else ())
+    load_lazy_modules(TRACING_MODULES if wants_traces() else ())
 
 
 def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoReturn:

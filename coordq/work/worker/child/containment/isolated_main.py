@@ -45,7 +45,7 @@ from coordq.work.worker.child.containment.working_directory import working_direc
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.startup.loader import load
 from coordq.work.worker.preload.fork_server import ForkServer, blocking_socket
-from coordq.work.worker.preload.lazy_parts import load_library
+from coordq.work.worker.preload.warm_up import load_lazy_modules
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -270,7 +270,7 @@ def _change_directory(folder: str) -> None:
 def main() -> None:
     """Serves as the template of `library_template.py`. Each fork runs one task."""
     exit_deadline.set_alarm_on_parent_exit()
-    load_library()
+    load_lazy_modules()
     gc.freeze()  # A collection in a fork would make the kernel copy the shared memory.
     request = ForkServer(socket.socket(fileno=int(sys.argv[1]))).serve()
     if request is not None:

@@ -41,7 +41,7 @@ SCRIPTS: Final = (
 """Lua scripts that are loaded once before forking, because most forked processes need them."""
 
 
-def load_library(more_modules: Sequence[str] = ()) -> None:
+def load_lazy_modules(more_modules: Sequence[str] = ()) -> None:
     """Imports `LAZY_MODULES` and `more_modules`, and links `SCRIPTS`."""
     for module in (*LAZY_MODULES, *more_modules):
         # The module may belong to an extra that is not installed.

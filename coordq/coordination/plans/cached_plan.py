@@ -1,7 +1,7 @@
-"""Lends a server or the driver a replica of a plan, which is kept for the same caller.
+"""Caches a replica of a plan between one caller's calls to a server, or the runs of a driver.
 
-A kept replica does nothing between two calls: it has no background work and no unsent edits. So it
-holds no connection, needs no closing, and never restores a plan that Redis no longer has.
+A cached replica does nothing between two calls: it has no background work and no unsent edits. So
+it holds no connection, needs no closing, and never restores a plan that Redis no longer has.
 """
 
 # ruff: noqa: SLF001 - this module is a part of `client.plans`
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _KeptReplica:
+class _PlanSlot:
     plan: AsyncPlan | None = None
 
 
 @asynccontextmanager
-async def kept_plan(
+async def cached_plan(
     client: AsyncClient,
     name: str,
     *,
@@ -42,9 +42,9 @@ async def kept_plan(
         caller: Stands for the caller and its permissions. No other caller gets the same replica.
         before_creating: If given, a missing plan is created, unless this function raises.
     """
-    cache = client.plans._open_plans.get().kept
+    cache = client.plans._open_plans.get().cache
     key = "replica", caller, me, name
-    slot = cache.get(key, _KeptReplica)
+    slot = cache.get(key, _PlanSlot)
     # Empty the slot meanwhile, so that a concurrent call of the agent loads a replica of its own.
     plan, slot.plan = slot.plan, None
     try:
@@ -58,7 +58,7 @@ async def kept_plan(
             await plan._call(plan._replicator.follower.follow)
         yield plan
     finally:
-        if await _send_rest(plan):
+        if await _flush_edits(plan):
             slot.plan = plan
 
 
@@ -80,7 +80,7 @@ async def _load(
     return await load(create=True)
 
 
-async def _send_rest(plan: AsyncPlan) -> bool:
+async def _flush_edits(plan: AsyncPlan) -> bool:
     """Sends the unsent edits, and returns whether the replica can be used again.
 
     Raises if an agent's edits cannot be sent. The replica is then closed, so they never arrive.

@@ -1,4 +1,4 @@
-"""Lends a server a read-only copy of a plan, which is kept for the next call that shows the plan.
+"""Caches a read-only copy of a plan between a server's calls.
 
 All callers share the copy. It holds nothing that belongs to a caller, so the server must check
 permissions on each call, as it would after `client.plans.get`.
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
 
 
-class _KeptCopy:
+class _CopySlot:
     def __init__(self) -> None:
         self.lock = Lock()
         self.copy: AsyncPlanCopy | None = None
 
 
 @asynccontextmanager
-async def kept_copy(client: AsyncClient, name: str) -> AsyncIterator[AsyncPlanCopy]:
+async def cached_copy(client: AsyncClient, name: str) -> AsyncIterator[AsyncPlanCopy]:
     """Yields what `client.plans.get` would return, but reads only what has changed.
 
     The copy does not change inside the block, and other callers wait for the block to end.
     """
-    cache = client.plans._open_plans.get().kept
+    cache = client.plans._open_plans.get().cache
     key = "copy", lock_scope(), name
-    slot = cache.get(key, _KeptCopy)
+    slot = cache.get(key, _CopySlot)
     async with slot.lock:
         # Empty the slot meanwhile, so that a copy is dropped if its update is interrupted.
         copy, slot.copy = slot.copy, None

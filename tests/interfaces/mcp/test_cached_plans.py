@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq.coordination.plans.kept_copy import kept_copy
-from coordq.coordination.plans.kept_plan import kept_plan
+from coordq.coordination.plans.cached_copy import cached_copy
+from coordq.coordination.plans.cached_plan import cached_plan
 from coordq.coordination.plans.replication import replica_cache
 from coordq.coordination.plans.tasks.claim_order import ClaimOrder
 from coordq.coordination.plans.tasks.model import RESTRICTED_EDITOR
@@ -172,16 +172,16 @@ async def test_the_least_recently_used_replica_is_dropped(fleet: PlanFleet) -> N
         await (await server.plans.open("p", me="lead")).close()
 
         async def replica_of(caller: object) -> object:
-            async with kept_plan(server, "p", me="ada", caller=caller) as plan:
+            async with cached_plan(server, "p", me="ada", caller=caller) as plan:
                 return plan
 
         busy, idle = await replica_of("busy"), await replica_of("idle")
-        for caller in range(replica_cache.KEPT_MAX):
+        for caller in range(replica_cache.CACHED_MAX):
             await replica_of(caller)
             assert await replica_of("busy") is busy
 
         assert await replica_of("idle") is not idle
-        assert len(server.plans._open_plans.get().kept) == replica_cache.KEPT_MAX
+        assert len(server.plans._open_plans.get().cache) == replica_cache.CACHED_MAX
 
 
 async def test_replicas_expire_on_an_idle_server(
@@ -189,16 +189,16 @@ async def test_replicas_expire_on_an_idle_server(
 ) -> None:
     async with serving(fleet) as call:
         server = await call.runner.client()
-        monkeypatch.setattr(replica_cache, "KEPT_S", 0.01)
+        monkeypatch.setattr(replica_cache, "CACHED_S", 0.01)
         await call("plan_edit", plan="p", items={"a": {}})
         await shown(call)
 
-        await wait_until_async(lambda: len(server.plans._open_plans.get().kept) == 0)
+        await wait_until_async(lambda: len(server.plans._open_plans.get().cache) == 0)
         assert await shown(call) == {"a": "todo"}
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_kept_copy_equals_a_new_copy(fleet: PlanFleet, seed: int) -> None:
+async def test_a_cached_copy_equals_a_new_copy(fleet: PlanFleet, seed: int) -> None:
     """Tasks end while no replica is open, so the copy shows states that no edit has stored."""
     async with connect(fleet) as server:
         random = Random(seed)
@@ -224,7 +224,7 @@ async def test_a_kept_copy_equals_a_new_copy(fleet: PlanFleet, seed: int) -> Non
                         elif action == "detach":
                             await plan.detach(name)
             new = await server.plans.get("p")
-            async with kept_copy(server, "p") as kept:
+            async with cached_copy(server, "p") as kept:
                 assert kept.to_dict() == new.to_dict()
                 assert (kept.digest(), kept.conflicts()) == (new.digest(), new.conflicts())
                 assert waiting_items(kept) == waiting_items(new)
