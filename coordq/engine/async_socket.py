@@ -1,7 +1,7 @@
 """The async engine's connection to a server, over which concurrent callers pipeline requests.
 
-redis-py connects, logs in and parses the replies. Its connection serves one caller at a time, so
-this module adds the queue that matches replies to callers.
+redis-py connects and logs in. Its connection serves one caller at a time, so this module then takes
+over the socket. hiredis parses the replies as they arrive, and a queue matches them to callers.
 """
 
 from __future__ import annotations
@@ -11,14 +11,13 @@ import os
 import weakref
 from collections import deque
 from collections.abc import Mapping
-from contextvars import Context
 from ssl import SSLError
 from typing import Any, Final, NamedTuple, Self
 
+import hiredis
 import redis
 
 import coordq.engine.early_imports  # noqa: F401
-from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic, now_ms
 from coordq.engine import tls
 from coordq.engine.redis_errors import ignore_refused_command
@@ -46,6 +45,7 @@ _CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
     "ssl": _TLSConnection,
     "unix": redis.asyncio.UnixDomainSocketConnection,
 }
+_CLOSED: Final = "Connection closed by server."
 _inherited: Final[list[Any]] = []
 """The redis-py connections of the parent process, which a forked process keeps alive."""
 
@@ -55,6 +55,66 @@ class _Caller(NamedTuple):
     """Resolved when all replies have arrived, or the connection is lost."""
     expected: int
     replies: list[Any]
+
+
+class _RedisProtocol(asyncio.Protocol):
+    """Gives each reply to the oldest caller, without an asyncio task that would have to wake up."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self.transport = transport
+        self.callers: deque[_Caller] = deque()
+        """The callers whose replies have not all arrived, oldest first."""
+        self.silent_since = 0.0
+        self.has_caller_given_up = False
+        self.why_lost = ""
+        self._parser = hiredis.Reader(
+            protocolError=redis.InvalidResponse,
+            replyError=redis.connection.DefaultParser.parse_error,
+        )
+        transport.set_protocol(self)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            self._parser.feed(data)
+            while self.callers and (reply := self._parser.gets()) is not False:
+                self._deliver(reply)
+        # Such an error answers only the oldest request. Later ones may have run, and count as lost.
+        except redis.RedisError as error:
+            if not self.callers[0].future.done():
+                self.callers[0].future.set_exception(error)
+            self.abort(str(error))
+        # Any error, even Ctrl-C, may have lost a reply. Later ones would reach the wrong callers.
+        except BaseException:
+            self.abort("a reply was interrupted")
+            raise
+
+    def _deliver(self, reply: Any) -> None:
+        if isinstance(reply, redis.ConnectionError):  # Examples are LOADING and NOAUTH.
+            raise reply
+        self.silent_since = monotonic()
+        self.has_caller_given_up = False
+        caller = self.callers[0]
+        caller.replies.append(reply)
+        if len(caller.replies) == caller.expected:
+            self._wake_oldest()
+
+    def _wake_oldest(self) -> None:
+        future = self.callers[0].future
+        if not future.done():
+            future.set_result(None)
+        self.callers.popleft()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.abort(str(error or "") or _CLOSED)
+
+    def abort(self, why: str) -> None:
+        """Closes the socket, and wakes all callers that are still waiting for a reply."""
+        self.why_lost = self.why_lost or why
+        # redis-py would first flush the write buffer, which hangs if the server stops reading.
+        if not self.transport.is_closing():
+            self.transport.abort()
+        while self.callers:
+            self._wake_oldest()
 
 
 class AsyncSocketConnection:
@@ -72,24 +132,17 @@ class AsyncSocketConnection:
         self.is_closed = False
         self._name = options["client_name"]
         self._redis = _make_connection(endpoint, options)
-        self._transport: asyncio.WriteTransport
-        self._callers: deque[_Caller] = deque()
-        """The callers whose replies have not all arrived, oldest first."""
-        self._reader: asyncio.Future[None] | None = None
-        """The asyncio task that reads replies. An idle connection has none."""
-        self._silent_since = 0.0
-        self._has_caller_given_up = False
-        self._why_lost = ""
+        self._protocol: _RedisProtocol
         weakref.finalize(self, _keep_if_inherited, self._redis, os.getpid())
 
     async def open(self, greeting: Greeting) -> Self:
         """Connects, authenticates and sends the greeting."""
         try:
             await self._connect()
-            # Write requests to the transport, which redis-py keeps private. Its public
-            # `send_packed_command` reconnects silently, and disconnects if a caller is cancelled.
-            self._transport = self._redis._writer.transport  # noqa: SLF001
             await self._greet(greeting)
+            # Take over the transport, which redis-py keeps private. Its public
+            # `send_packed_command` reconnects silently, and disconnects if a caller is cancelled.
+            self._protocol = _RedisProtocol(self._redis._writer.transport)  # noqa: SLF001
         except BaseException:
             await self._redis.disconnect(nowait=True)
             raise
@@ -107,7 +160,13 @@ class AsyncSocketConnection:
         await self._redis.send_packed_command([set_name, *greeting.requests], check_health=False)
         with ignore_refused_command():  # Naming the connection is optional.
             await self._redis.read_response()
-        greeting.replies = [await self._receive() for _ in greeting.requests]
+        greeting.replies = [await self._read_greeting() for _ in greeting.requests]
+
+    async def _read_greeting(self) -> Any:
+        try:
+            return await self._redis.read_response()
+        except redis.ResponseError as error:
+            return error
 
     @property
     def is_stuck(self) -> bool:
@@ -116,103 +175,43 @@ class AsyncSocketConnection:
         This is True if a caller has stopped waiting for its reply, and no reply has arrived for
         `STUCK_AFTER_S`.
         """
-        return self._has_caller_given_up and monotonic() - self._silent_since > STUCK_AFTER_S
+        protocol = self._protocol
+        return protocol.has_caller_given_up and monotonic() - protocol.silent_since > STUCK_AFTER_S
 
     async def request(self, requests: list[bytes]) -> list[Any]:
         """Sends requests in one packet. Returns the replies, including errors as exceptions."""
-        if self._why_lost or self._transport.is_closing():  # uvloop would raise a RuntimeError
-            raise ConnectionResetError(self._why_lost or "Connection closed by server.")
-        if not self._callers:
-            self._silent_since = monotonic()
+        protocol = self._protocol
+        if protocol.why_lost or protocol.transport.is_closing():  # uvloop would raise RuntimeError
+            raise ConnectionResetError(protocol.why_lost or _CLOSED)
+        if not protocol.callers:
+            protocol.silent_since = monotonic()
         caller = _Caller(asyncio.get_running_loop().create_future(), len(requests), [])
         try:
-            self._callers.append(caller)
-            self._transport.write(b"".join(requests))
-            if self._reader is None:
-                self._start_reader()
-        # Close the connection after an interrupt such as Ctrl-C. Replies are matched to `_callers`
-        # by their order. If this caller was added but its request was not sent, later replies would
-        # go to the wrong callers.
+            protocol.callers.append(caller)
+            protocol.transport.write(b"".join(requests))
+        # Close the connection after an interrupt such as Ctrl-C. If this caller was added but its
+        # request was not sent, later replies would go to the wrong callers.
         except BaseException:
-            self._abort("a request was interrupted")
+            protocol.abort("a request was interrupted")
             raise
         try:
             await caller.future
         except asyncio.CancelledError:
-            self._has_caller_given_up = bool(self._callers)
+            protocol.has_caller_given_up = bool(protocol.callers)
             raise
         finally:
             if self.is_closed:
                 await self.close()  # Finish a postponed close if no other caller is still waiting.
         if len(caller.replies) < caller.expected:
-            raise ConnectionResetError(self._why_lost)
+            raise ConnectionResetError(protocol.why_lost)
         return caller.replies
-
-    def _start_reader(self) -> None:
-        # Use an empty context, or the reader would count as a task that a handler has started.
-        self._reader = Context().run(BackgroundTasks.start_awaited, self._read_replies())
-        self._reader.add_done_callback(self._reader_ended)
-
-    async def _read_replies(self) -> None:
-        while self._callers:
-            reply = await self._receive()
-            self._silent_since = monotonic()
-            self._has_caller_given_up = False
-            caller = self._callers[0]
-            caller.replies.append(reply)
-            if len(caller.replies) == caller.expected:
-                if not caller.future.done():
-                    caller.future.set_result(None)
-                self._callers.popleft()
-
-    async def _receive(self) -> Any:
-        """Returns the next reply. If it is cancelled, the next call continues with that reply."""
-        try:
-            return await self._redis.read_response(disconnect_on_error=False)
-        except redis.ResponseError as error:
-            # In redis-py 5, the traceback refers to the error. That cycle would keep the arguments
-            # of the call alive.
-            return error.with_traceback(None)
-
-    def _reader_ended(self, reader: asyncio.Future[None]) -> None:
-        self._reader = None
-        error = None if reader.cancelled() else reader.exception()
-        if error is None:
-            # A request may have just been sent, or the application may have cancelled all tasks.
-            if self._is_awaited():
-                self._start_reader()
-            return
-        # redis-py raises some replies, such as LOADING and NOAUTH, as connection errors. They
-        # answer only the oldest request. Later requests may have run, and count as lost.
-        if isinstance(error, redis.RedisError) and self._callers:
-            oldest = self._callers[0]
-            if not oldest.future.done():
-                oldest.future.set_exception(error)
-        # Any error, even Ctrl-C, may have lost a reply. Later ones would reach the wrong callers.
-        self._abort(str(error) or "a reply was interrupted")
-
-    def _is_awaited(self) -> bool:
-        return any(not caller.future.done() for caller in self._callers)
 
     async def close(self) -> None:
         """Closes the connection once no caller is waiting for a reply."""
         self.is_closed = True
-        if not self._is_awaited():
-            self._abort("the connection was closed")
+        if all(caller.future.done() for caller in self._protocol.callers):
+            self._protocol.abort("the connection was closed")
             await self._redis.disconnect(nowait=True)
-
-    def _abort(self, why: str) -> None:
-        """Closes the socket, and wakes all callers that are still waiting for a reply."""
-        self._why_lost = self._why_lost or why
-        # redis-py would first flush the write buffer, which hangs if the server stops reading.
-        if not self._transport.is_closing():
-            self._transport.abort()
-        if self._reader is not None:
-            self._reader.cancel()
-        while self._callers:
-            caller = self._callers.popleft()
-            if not caller.future.done():
-                caller.future.set_result(None)
 
 
 def _make_connection(endpoint: Endpoint, options: dict[str, Any]) -> Any:

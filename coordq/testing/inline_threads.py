@@ -157,11 +157,11 @@ class InlinePool(ThreadPool):
 
     def _borrow_thread(self) -> None:
         async def borrow() -> None:
-            await self._call_blocking(self._work)
+            await self._call_blocking(self._run_queued)
 
         self._borrowings.start(borrow())
 
-    def _work(self) -> None:
+    def _run_queued(self) -> None:
         self._thread_id = threading.get_ident()
         while job := self._next():
             self._start_job(job)

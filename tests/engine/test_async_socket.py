@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import Any
 
 import pytest
 import redis
-from redis._parsers import _AsyncRESP2Parser
 
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.async_socket import AsyncSocketConnection
@@ -26,7 +24,7 @@ Pair = tuple[AsyncSocketConnection, asyncio.StreamWriter]
 
 
 @asynccontextmanager
-async def connected(**options: Any) -> AsyncIterator[Pair]:
+async def connected() -> AsyncIterator[Pair]:
     """Yields a connection, and the server's end of it, to which the test writes the replies."""
     accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
 
@@ -37,7 +35,7 @@ async def connected(**options: Any) -> AsyncIterator[Pair]:
 
     async with await asyncio.start_server(accept, "127.0.0.1", 0) as listener:
         host, port = listener.sockets[0].getsockname()
-        endpoint = Endpoint("tcp", {"host": host, "port": port, **options})
+        endpoint = Endpoint("tcp", {"host": host, "port": port})
         options = connection_options(endpoint, name="test", reply_timeout_s=60)
         connection = await AsyncSocketConnection(endpoint, options).open(Greeting())
         server = await accepted.get()
@@ -93,15 +91,10 @@ async def test_a_refused_connection_is_described_in_words() -> None:
         await open_async_engine("redis://127.0.0.1:1", redis_timeout_s=0)
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"parser_class": _AsyncRESP2Parser}], ids=["hiredis", "python"]
-)
-async def test_cancelling_all_tasks_in_the_middle_of_a_reply_mixes_nothing_up(
-    options: dict[str, Any],
-) -> None:
+async def test_cancelling_all_tasks_in_the_middle_of_a_reply_mixes_nothing_up() -> None:
     """`asyncio.run` does that at its end, and the tasks may then clean up in Redis."""
     others = asyncio.all_tasks()
-    async with connected(**options) as (connection, server):
+    async with connected() as (connection, server):
         await send(connection, PING, PING)
         server.write(b"+one\r\n*2\r\n$3\r\ntwo\r\n$5\r\nth")
         await asyncio.sleep(0.05)
@@ -150,35 +143,22 @@ async def test_only_the_oldest_caller_gets_the_error_that_ends_a_connection(
             await connection.request([PING])
 
 
-async def test_the_reader_belongs_to_no_caller_and_ends_with_the_last_reply(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """A worker watches the asyncio tasks that are started in the context of a handler."""
-    handler: ContextVar[str] = ContextVar("handler", default="")
-    loop = asyncio.get_running_loop()
-    create_task = loop.create_task
-    started_by = []
-
-    def create_and_note(*args: Any, **kwargs: Any) -> Any:
-        started_by.append(handler.get())
-        return create_task(*args, **kwargs)
-
-    others = asyncio.all_tasks()
+async def test_a_request_starts_no_asyncio_task() -> None:
+    """A worker would take it for one that the calling handler has started."""
     async with connected() as (connection, server):
-        handler.set("mine")
-        loop.call_soon(server.write, b"+PONG\r\n")
-        with monkeypatch.context() as patch:
-            patch.setattr(loop, "create_task", create_and_note)
-            await connection.request([PING])
+        others = asyncio.all_tasks()
+        caller = await send(connection, PING)
+        assert asyncio.all_tasks() - others == {caller}
 
-        assert started_by == [""]
-        assert asyncio.all_tasks() == others
+        server.write(b"+PONG\r\n")
+
+        assert await caller == [b"PONG"]
 
 
 async def test_closing_does_not_wait_for_a_server_that_has_stopped_reading() -> None:
     """The unsent request must not keep the socket open, nor reach the server much later."""
     async with connected() as (connection, _):
-        socket = connection._transport.get_extra_info("socket")
+        socket = connection._protocol.transport.get_extra_info("socket")
         caller = await send(connection, pack(("ECHO", b"x" * 20_000_000)))
         caller.cancel()
 

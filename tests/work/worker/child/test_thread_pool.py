@@ -3,55 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
-import time
-from collections.abc import Callable
-from queue import Empty, SimpleQueue
-from typing import Any
-
-import pytest
 
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
 from tests.waiting import wait_until_async
 
 
-class Slow(SimpleQueue[Any]):
-    """A queue whose threads pause before they look, and after they found it empty."""
+async def test_calls_that_block_get_a_thread_each_among_short_ones() -> None:
+    """A lost wake-up would leave one of them behind a busy thread, and the barrier would break."""
+    rng = random.Random(1)
+    pool = ThreadPool(4)
+    for _ in range(300):
+        together = threading.Barrier(4, timeout=60)
+        jobs = []
+        for _ in range(together.parties):
+            jobs += [pool.submit(int) for _ in range(rng.randrange(3))]
+            jobs.append(pool.submit(together.wait))
+            if rng.random() < 0.5:
+                await asyncio.sleep(0)
+        await asyncio.gather(*(job.future for job in jobs))
 
-    def get_nowait(self) -> Any:
-        """Return the next job after a short pause."""
-        _a_moment_or(self.empty)
-        try:
-            return super().get_nowait()
-        except Empty:
-            _a_moment_or(lambda: not self.empty())
-            raise
+        assert sum(job.result() for job in jobs) == 0 + 1 + 2 + 3
+    pool.close()
 
 
-def _a_moment_or(what: Callable[[], bool]) -> None:
-    until = time.monotonic() + 0.2
-    while time.monotonic() < until and not what():
-        time.sleep(0.001)
+async def test_closing_runs_the_queued_calls_and_ends_all_threads() -> None:
+    """Idle threads sleep on queues of their own, so each has to be told."""
+    pool = ThreadPool(3)
+    together = threading.Barrier(3, timeout=60)
 
+    def meet() -> threading.Thread:
+        together.wait()
+        return threading.current_thread()
 
-@pytest.mark.integration
-def test_thread_that_is_about_to_be_idle_is_counted_once() -> None:
-    """If it were counted twice, a job would wait that another thread could have started."""
-    together = threading.Barrier(3)
+    threads = await asyncio.gather(*(pool.call(meet) for _ in range(3)))
+    last = pool.submit(int, "7")
+    pool.close()
+    await last.future
 
-    async def play() -> None:
-        threads = ThreadPool(3)
-        threads._jobs = Slow()
-        await threads.call(int)
-        calls = []
-        for number in range(1, 3):
-            calls.append(asyncio.create_task(threads.call(together.wait, 60)))
-            await wait_until_async(lambda n=number: together.n_waiting == n, what="its turn")  # type: ignore[misc]
-        calls.append(asyncio.create_task(threads.call(together.wait, 60)))
-        assert sorted(await asyncio.gather(*calls)) == [0, 1, 2]
-        threads.close()
-
-    asyncio.run(play())
+    assert last.result() == 7
+    await wait_until_async(lambda: not any(thread.is_alive() for thread in threads))
 
 
 async def test_abandoned_call_gives_its_place_to_a_queued_one() -> None:

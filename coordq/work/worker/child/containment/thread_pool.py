@@ -72,17 +72,21 @@ class ReservedThread:
 
 
 class ThreadPool:
-    """Runs at most `limit` calls at a time and queues the rest. Use it from one event loop."""
+    """Runs at most `limit` calls at a time and queues the rest. Use it from one event loop.
+
+    Threads are woken one at a time: a thread that takes a job wakes the next if jobs are left. Jobs
+    that block thus get a thread each, while a single thread works through a series of short ones.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._jobs: SimpleQueue[PoolJob | None] = SimpleQueue()
         self._lock = threading.Lock()
-        self._idle = 0
-        """The number of idle threads that no queued job is about to wake.
-
-        The count must be exact. If it were too high, a job would wait behind a busy thread.
-        """
+        self._idle: list[SimpleQueue[None]] = []
+        """The queue on which each idle thread sleeps. The one that worked last is woken first."""
+        self._is_waking = False
+        """Whether a thread was woken or started, and has not yet looked for a job."""
+        self._is_closed = False
         self._live = 0
         self.abandoned = 0
         """How many threads run a call that nobody waits for any more."""
@@ -158,7 +162,7 @@ class ThreadPool:
         """Adds an existing thread to the pool. The thread must call the returned function."""
         with self._lock:
             self._live += 1
-        return self._work
+        return partial(self._work, was_woken=False)
 
     @contextmanager
     def _make_room(self) -> Iterator[None]:
@@ -177,13 +181,16 @@ class ThreadPool:
                 self._blocked -= 1
 
     def _grow(self) -> None:
-        """Starts a thread if none is idle and the limit allows. The caller must hold the lock."""
+        """Wakes or starts a thread, unless one is on its way. The caller must hold the lock."""
+        if self._is_waking:
+            return
         if self._idle:
-            self._idle -= 1
+            self._idle.pop().put(None)
+            self._is_waking = True
         elif self._live < self.limit + self.abandoned + self._blocked:
+            BackgroundTasks.start_thread(self._work, name=f"coordq-{self._live + 1}")
             self._live += 1
-            name = f"coordq-{self._live}"
-            BackgroundTasks.start_thread(self._work, name=name)
+            self._is_waking = True
 
     def abandon(self, job: PoolJob) -> None:
         """Discards a call's result.
@@ -199,39 +206,40 @@ class ThreadPool:
             if not self._jobs.empty():
                 self._grow()
 
-    def _work(self) -> None:
+    def _work(self, *, was_woken: bool = True) -> None:
         """Runs jobs in this thread until the pool is closed or has too many threads."""
-        while (job := self._next()) is not None:
+        alarm: SimpleQueue[None] = SimpleQueue()
+        while job := self._wait_for_job(alarm, was_woken=was_woken):
             self._start_job(job)
             if job.later_jobs is not None:
                 self._work_reserved(job.later_jobs)
             del job  # Otherwise an idle thread would keep its last result in memory.
-            if self._leave_if_spare():
-                break
-        else:
-            with self._lock:
-                self._live -= 1
+            was_woken = False
         if "django.db" in sys.modules:
             with features.loading:
                 from coordq.integrations.django.database import close_connections
             close_connections()
 
-    def _next(self) -> PoolJob | None:
-        """Waits for the next job. Returns None when the pool is closed."""
-        with self._lock:
-            try:
-                return self._jobs.get_nowait()
-            except Empty:
-                self._idle += 1
-        return self._jobs.get()
-
-    def _leave_if_spare(self) -> bool:
-        """Takes this thread out of a pool that is over its limit, and returns whether it did."""
-        with self._lock:
-            is_spare = self._live > self.limit + self.abandoned + self._blocked
-            if is_spare:
-                self._live -= 1
-            return is_spare
+    def _wait_for_job(self, alarm: SimpleQueue[None], *, was_woken: bool) -> PoolJob | None:
+        """Returns the next job, or None if this thread has to leave the pool."""
+        while True:
+            with self._lock:
+                if was_woken:
+                    self._is_waking = False
+                is_over_limit = self._live > self.limit + self.abandoned + self._blocked
+                is_spare = is_over_limit and not was_woken
+                job = None if is_spare or self._jobs.empty() else self._jobs.get_nowait()
+                must_leave = is_spare or (job is None and self._is_closed)
+                self._live -= must_leave
+                if not self._is_waking and not self._jobs.empty():
+                    # If the system allows no further thread, the jobs wait for the existing ones.
+                    with suppress(RuntimeError):
+                        self._grow()
+                if job or must_leave:
+                    return job
+                self._idle.append(alarm)
+            alarm.get()
+            was_woken = True
 
     def _start_job(self, job: PoolJob) -> None:
         """Runs a job in this thread, unless its caller has stopped waiting for it."""
@@ -283,6 +291,6 @@ class ThreadPool:
     def close(self) -> None:
         """Tells the threads to exit. Stuck threads end with the process."""
         with self._lock:
-            live = self._live
-        for _ in range(live):
-            self._jobs.put(None)
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop().put(None)
