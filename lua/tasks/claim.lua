@@ -36,10 +36,11 @@ coordq/work/tasks/calls/claim.py parses the reply by position.
 --- @import write_events from lib/event
 --- @import flush_changes from tasks/lib/finalize_task
 --- @import choose_tasks, find_previous_grant, grant_claims from tasks/lib/grant_claims
---- @import next_call_hints, wake_others from tasks/lib/grant_claims
+--- @import next_call_hints from tasks/lib/grant_claims
 --- @import claim_plain from tasks/lib/plain_claim
 --- @import promote from tasks/lib/promote
 --- @import write_counters from tasks/lib/queue
+--- @import wake_others from tasks/lib/served_lists
 
 local claim_request = {
   claimant = ARG.claimant,
@@ -49,8 +50,10 @@ local claim_request = {
   queues = ARG.queues,
   served = ARG.served,
 }
-local plain_reply = claim_plain(claim_request, true)
+local plain_reply = claim_plain(claim_request)
 if plain_reply then
+  local may_have_more = plain_reply[3] == 1
+  if may_have_more then wake_others(ARG.queues, ARG.served) end
   write_counters()
   write_events()
   return plain_reply

@@ -117,7 +117,7 @@ if plain_statuses then
     queues = ARG.queues,
     served = ARG.served,
   }
-  local plain_reply = claim_plain(claim_request, false)
+  local plain_reply = claim_plain(claim_request)
   if plain_reply then return end_plain_call(plain_reply) end
 end
 

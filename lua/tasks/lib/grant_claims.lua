@@ -33,10 +33,12 @@ both. coordq/work/tasks/calls/claim.py parses the granted records.
 --- @import ready_list_of, task_bytes from tasks/lib/make_ready
 --- @import push_ready from tasks/lib/push_ready
 --- @import change_counter, get_queue_settings from tasks/lib/queue
---- @import rank_list, ready_ms_of, route_of, wake_workers from tasks/lib/ready_lists
+--- @import rank_list, ready_ms_of, route_of, serves, turn_size from tasks/lib/ready_lists
+--- @import wake_workers from tasks/lib/ready_lists
 --- @import add_flag, format_record, has_ended, has_flag, is_worker_child from tasks/lib/record
 --- @import load_record, option, parse_record, remove_flag, save_record from tasks/lib/record
 --- @import tasks/lib/reroute as reroute
+--- @import count_ready, served_lists from tasks/lib/served_lists
 --- @import tasks/lib/tenant_fairness as fairness
 
 -- Returns the record `text` with its full arguments. Large arguments are stored in the key p:<id>,
@@ -317,104 +319,12 @@ local function take_tasks(queue, list, amount, choice)
   return #entries
 end
 
-local served_routes = nil -- The `served` argument of tasks/claim as a set, built on first use.
-local served_count = 0
-local searched = {} -- Caches the last result of search_index for each queue.
-
--- Returns whether the caller can run the tasks in a ready list. The list's name is a priority digit
--- and a route, followed by "~" if the tasks have tenants.
-local function serves(served, list)
-  return string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
-    or string.sub(list, -1) == '~'
-      and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
-end
-
--- Searches a queue's large index for the ready lists whose tasks the caller can run. Returns those
--- lists in claim order, and the number of lookups made.
---
--- It either reads the whole index or looks up each list that the caller could serve, whichever is
--- cheaper. So the cost does not grow with the number of task names that only other workers run.
-local function search_index(key, served)
-  local LISTS_PER_ROUTE = 8
-  local matching = {}
-  local ranks = {}
-  local size = redis.call('ZCARD', key)
-  if not served_routes then
-    served_routes = {}
-    for route in string.gmatch(served, '[^ ]+') do
-      served_routes[route] = true
-      served_count = served_count + 1
-    end
-  end
-  if size <= LISTS_PER_ROUTE * served_count then
-    for _, list in ipairs(redis.call('ZRANGE', key, 0, -1)) do
-      if served_routes[string.match(list, '^.?([^~]*)')] then matching[#matching + 1] = list end
-    end
-    return matching, size
-  end
-  for route in string.gmatch(served, '[^ ]+') do
-    local fair = route .. '~'
-    local names = {
-      '0' .. route,
-      '1' .. route,
-      '2' .. route,
-      '3' .. route,
-      '0' .. fair,
-      '1' .. fair,
-      '2' .. fair,
-      '3' .. fair,
-    }
-    for i, rank in ipairs(redis.call('ZMSCORE', key, unpack(names))) do
-      if rank then
-        matching[#matching + 1] = names[i]
-        ranks[names[i]] = tonumber(rank)
-      end
-    end
-  end
-  table.sort(matching, function(a, b)
-    return ranks[a] < ranks[b] or ranks[a] == ranks[b] and a < b
-  end)
-  return matching, LISTS_PER_ROUTE * served_count
-end
-
--- Returns the queue's ready lists whose tasks the caller can run, in claim order, and the number of
--- index lookups made. The search may stop once it has found `enough` lists.
-local function served_lists(queue, served, enough)
-  local key = KEYS[1] .. 'ready-index:' .. queue
-  local matching = {}
-  local lists = redis.call('ZRANGE', key, '0', '31')
-  for _, list in ipairs(lists) do
-    if serves(served, list) then matching[#matching + 1] = list end
-    if #matching == enough then return matching, #lists end
-  end
-  if #lists < 32 then return matching, #lists end
-  local all, lookups = search_index(key, served)
-  searched[queue] = all
-  return all, 2 * lookups
-end
-
 -- Returns the queue's ready list that the caller should claim from next, or nil. Also returns
 -- whether the caller can run tasks of further lists, and the number of index lookups made.
 local function best_list(queue, served, preference)
   local lists, lookups = served_lists(queue, served, preference and math.huge or 2)
   for i, list in ipairs(lists) do
     if not (preference and preference.leaves(queue, list)) then return list, i < #lists, lookups end
-  end
-end
-
--- Wakes another worker for each non-empty ready list that the caller serves, up to 32 lists. The
--- caller may have been the only worker woken for a task, but have no free slot for that task. Each
--- woken worker passes the wake-up on in the same way.
-local function wake_others(queues, served)
-  local left = 32
-  for name in string.gmatch(queues, '[^ ]+') do
-    local lists = not get_queue_settings(name).paused
-      and (searched[name] or served_lists(name, served, left))
-    for _, list in ipairs(lists or {}) do
-      wake_workers(name, list, 1, true)
-      left = left - 1
-      if left == 0 then return end
-    end
   end
 end
 
@@ -470,8 +380,7 @@ local function take_from_queue(choice, queue, served, preference)
   while not is_choice_full(choice) and not get_queue_settings(queue).paused do
     local list, has_other_lists, lookups = best_list(queue, served, preference)
     if not list then return end
-    local amount = choice.want - #choice.tasks
-    if has_other_lists then amount = math.min(amount, LENGTH.TURN_MAX) end
+    local amount = turn_size(choice.want - #choice.tasks, has_other_lists)
     if string.sub(list, -1) == '~' then
       -- Pop no more tasks than the remaining work budget (`checks_left`) covers. Any extra tasks
       -- would have to be pushed back, which is slow because each tenant's turn has to be undone.
@@ -482,31 +391,6 @@ local function take_from_queue(choice, queue, served, preference)
     choice.lookups_left = choice.lookups_left - lookups_per_turn - lookups
     if not has_other_lists and entries_read < amount then return end
   end
-end
-
--- Estimates how many ready tasks the caller could claim, from about the first 32 ready lists that
--- it serves.
-local function count_ready(queues, served)
-  local lists_left = 32
-  local count = 0
-  for queue in string.gmatch(queues, '[^ ]+') do
-    local lists = served_lists(queue, served, lists_left)
-    local is_open = #lists > 0 and not get_queue_settings(queue).paused
-    for _, list in ipairs(is_open and lists or {}) do
-      lists_left = lists_left - 1
-      if lists_left == 0 then return count end
-      -- A name that ends in "~" stands for several lists, one per tenant. Use the queue's `ready`
-      -- counter as an estimate of their total length.
-      if string.sub(list, -1) == '~' then
-        count = count + (tonumber(redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'ready')) or 0)
-        break
-      end
-      count = count + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
-    end
-    -- Stop after the first queue that needed search_index, because that search is slow.
-    if searched[queue] then return count end
-  end
-  return count
 end
 
 -- Shrinks the batch to the caller's fair share of the ready tasks, and wakes idle worker processes
@@ -628,7 +512,6 @@ end
 return {
   grant_claims = grant_claims,
   find_previous_grant = find_previous_grant,
-  wake_others = wake_others,
   choose_tasks = choose_tasks,
   next_call_hints = next_call_hints,
 }

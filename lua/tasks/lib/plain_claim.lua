@@ -1,11 +1,14 @@
 --[[
-tasks/lib/plain_claim: quickly claims simple, newly enqueued tasks from a single ready list.
+tasks/lib/plain_claim: quickly claims simple, newly enqueued tasks.
 
 This is the fast path for claiming in tasks/claim and tasks/finish. A *plain* task
 uses no limit, tenant, flow, timer or step; see "Plain tasks" in lua/README.md.
 
 A `request` is a table of the arguments of tasks/claim, keyed by name. check_plain_claim adds
-`last_fence` and `routes_version` to it. See tasks/lib/record for the record format.
+`last_fence`, `routes_version` and `has_limits` to it. See tasks/lib/record for the record format.
+
+The tasks are chosen with reads only, so that the general path can still take over. A *batch* has
+the `ids` of the chosen tasks, the `queues` that they come from, and the `lists` that had a turn.
 ]]
 --- @import now, now_text from lib/clock
 --- @import add_event from lib/event
@@ -13,29 +16,40 @@ A `request` is a table of the arguments of tasks/claim, keyed by name. check_pla
 --- @import next_fence, read_claim_state, repeated_grant, write_leases from tasks/lib/lease
 --- @import read_plain_spec from tasks/lib/plain_spec
 --- @import change_counter, get_queue_settings from tasks/lib/queue
---- @import rank_list, ready_ms_of, wake_workers from tasks/lib/ready_lists
+--- @import rank_list, ready_ms_of, ready_rank, serves, turn_size from tasks/lib/ready_lists
 
--- Chooses the ready list to claim from next. Returns three values:
--- - the list, or nil if this quick search finds none (tasks/lib/grant_claims searches fully)
--- - the list's queue
--- - whether other lists may also have tasks for the caller
-local function find_best_list(queues, served)
-  local LISTS_MAX = 8
-  local best, best_queue
-  for queue in string.gmatch(queues, '[^ ]+') do
-    local lists = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, '0', '7')
-    for _, list in ipairs(lists) do
-      local has_tenants = string.sub(list, -1) == '~'
-      local is_served = string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
-      if has_tenants or (best and is_served) then return best, best_queue, true end
-      if is_served then
-        best = list
-        best_queue = queue
-      end
+-- Returns the best ready lists of a queue that the caller serves. The fast path cannot take from a
+-- list that `is_barrier`: it has tenants, or it stands for the unread rest of a long index.
+local function read_lists(queue, served)
+  local LISTS_MAX = 16
+  local index = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, '0', '15', 'WITHSCORES')
+  local lists = {}
+  for at = 1, #index, 2 do
+    local name = index[at]
+    local is_last_read = at + 1 == 2 * LISTS_MAX
+    if is_last_read or serves(served, name) then
+      lists[#lists + 1] = {
+        queue = queue,
+        name = name,
+        rank = tonumber(index[at + 1]),
+        taken = 0,
+        is_barrier = is_last_read or string.sub(name, -1) == '~',
+      }
     end
-    if #lists == LISTS_MAX then return best, best_queue, true end
   end
-  return best, best_queue, false
+  return lists
+end
+
+-- Returns the position of the list that the index would now have first.
+local function find_best(lists)
+  local best = 1
+  for at = 2, #lists do
+    local list, other = lists[at], lists[best]
+    if list.rank < other.rank or list.rank == other.rank and list.name < other.name then
+      best = at
+    end
+  end
+  return best
 end
 
 -- Returns whether a limit applies to all tasks of a list, see limits/lib/limit_state.
@@ -49,6 +63,61 @@ local function has_limit(queue, list)
     'task:' .. string.match(list, '^.([^@]*)')
   )
   return limits.err or limits[1] or limits[2] or limits[3] or limits[4]
+end
+
+-- Adds the next `amount` entries of a ready list to the batch. Returns false if there are none.
+local function take_turn(batch, list, amount)
+  if list.taken == 0 then
+    list.key = KEYS[1] .. 'ready:' .. list.queue .. ':' .. list.name
+    batch.lists[#batch.lists + 1] = list
+  end
+  -- Read one extra entry. It becomes the list's head, which determines the list's rank.
+  local first = list.taken == 0 and '0' or string.format('%d', list.taken)
+  local entries = redis.call('LRANGE', list.key, first, string.format('%d', list.taken + amount))
+  list.head = table.remove(entries, amount + 1)
+  list.taken = list.taken + #entries
+  local ids, queues, size = batch.ids, batch.queues, #batch.ids
+  for i = 1, #entries do
+    ids[size + i], queues[size + i] = entries[i], list.queue
+  end
+  return #entries > 0
+end
+
+-- Fills the batch from a queue, whose lists take turns as in take_from_queue of
+-- tasks/lib/grant_claims. Returns false if the fast path cannot handle the claim.
+local function add_turns(batch, queue, request)
+  local lists = read_lists(queue, request.served)
+  local settings = #lists > 0 and get_queue_settings(queue)
+  if not settings or settings.paused then return true end
+  while #lists > 0 and #batch.ids < batch.want do
+    local at = find_best(lists)
+    local list = lists[at]
+    if list.is_barrier or batch.turns_left == 0 then return false end
+    if request.has_limits and list.taken == 0 and has_limit(queue, list.name) then return false end
+    if not take_turn(batch, list, turn_size(batch.want - #batch.ids, #lists > 1)) then
+      return false
+    end
+    batch.turns_left = batch.turns_left - 1
+    if not list.head then
+      table.remove(lists, at)
+    elseif #batch.ids < batch.want then
+      list.rank = tonumber(ready_rank(list.head, list.name, settings.strict))
+    end
+  end
+  return true
+end
+
+-- Returns the batch for a request, or nil if the fast path cannot handle the claim.
+local function choose_batch(request)
+  -- With more turns, the general path could run out of lookups, and so grant fewer tasks.
+  local TURNS_MAX = 24
+  local want = tonumber(request.want)
+  local batch = { want = want, ids = {}, queues = {}, lists = {}, turns_left = TURNS_MAX }
+  for queue in string.gmatch(request.queues, '[^ ]+') do
+    if not add_turns(batch, queue, request) then return nil end
+    if #batch.ids == want then break end
+  end
+  return batch
 end
 
 -- Parses the head of a record, which is everything up to the "{" of its arguments. Returns the
@@ -65,41 +134,50 @@ local function read_ready_head(text, queue)
   return head, status_end, name, reply_to
 end
 
--- Builds the new records and the reply for claiming `ids`, without writing to Redis. Returns nil
--- unless all the tasks qualify for the fast path and have the same name.
-local function prepare_plain_grant(queue, ids, worker, last_fence)
+-- Builds the new records and the reply for a batch, without writing to Redis. Returns nil unless
+-- all the tasks qualify for the fast path. Consecutive tasks whose records have the same head form
+-- a *group*, so that the head is parsed only once.
+local function prepare_plain_grant(batch, worker, first_fence)
   local sub = string.sub
+  local ids, queues = batch.ids, batch.queues
   local prefix = KEYS[1] .. 't:'
   local keys = {}
   for i = 1, #ids do
     keys[i] = prefix .. ids[i]
   end
   local texts = redis.call('MGET', unpack(keys))
-  local first_fence = next_fence(last_fence)
-  local records, members, fences, reply, seen = {}, {}, {}, {}, {}
-  local bytes, waited_ms = 0, 0
+  local records, members, fences, reply, groups, seen = {}, {}, {}, {}, {}, {}
+  local waited_ms = 0
   -- If the batch exceeds this many bytes, the fast path gives up and tasks/lib/grant_claims takes
   -- over.
   local bytes_left = LENGTH.PAGE
-  local head, status_end, common_name, after_fence
-  for i, id in ipairs(ids) do
-    local text = texts[i]
+  local group, head, status_end, after_fence
+  for i = 1, #ids do
+    local id, text = ids[i], texts[i]
     -- The capture `()` gives the position after the last character that is valid in an ID.
     local is_id = #id == LENGTH.ID and string.match(id, '^[0-9a-v]*()') == LENGTH.ID + 1
     if not is_id or not text or seen[id] or bytes_left <= 0 then return nil end
     seen[id] = true
     bytes_left = bytes_left - #text
 
-    -- Parse the record's head (its status and spec lines) only if it differs from the previous
-    -- record's head. In most batches, the heads are identical.
-    if not head or sub(text, 1, #head) ~= head then
+    if not group or queues[i] ~= group.queue or sub(text, 1, #head) ~= head then
       local name, reply_to
-      head, status_end, name, reply_to = read_ready_head(text, queue)
-      common_name = common_name or name
-      if not head or name ~= common_name then return nil end
+      head, status_end, name, reply_to = read_ready_head(text, queues[i])
+      if not head then return nil end
       -- Build the rest of the record's first line, after the fencing token: attempt 1, 0 crashes,
       -- the current time, the worker, the reply list and no flags.
       after_fence = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. reply_to .. ' ' .. FLAG.NONE
+      -- A group can be passed to add_event in place of a task.
+      group = {
+        queue = queues[i],
+        name = name,
+        version = '2',
+        fence = '',
+        first = i,
+        last = i,
+        bytes = 0,
+      }
+      groups[#groups + 1] = group
     end
 
     local fence = string.format('%d', first_fence + i - 1)
@@ -108,62 +186,55 @@ local function prepare_plain_grant(queue, ids, worker, last_fence)
     members[i] = id .. '|' .. fence
     records[2 * i - 1], records[2 * i] = keys[i], record
     reply[2 * i - 1], reply[2 * i] = id, record
-    bytes = bytes + #text - status_end
+    group.last = i
+    group.bytes = group.bytes + #text - status_end
     local created_ms = tonumber(sub(id, 1, LENGTH.TIME), 32)
     if created_ms < now then waited_ms = waited_ms + now - created_ms end
   end
   return {
-    name = common_name,
-    first_fence = first_fence,
+    groups = groups,
     fences = fences,
     members = members,
     records = records,
     reply = reply,
-    bytes = bytes,
     waited_ms = waited_ms,
   }
 end
 
--- Claims the first tasks of a ready list. Returns {id, record, ...}, how long the task in the
--- middle of the batch had been ready, and whether the list has more tasks. Returns nil, without
--- changing anything, if the fast path cannot handle the claim.
-local function grant_plain(queue, list, request, peers, has_other_lists)
-  local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  -- Read one extra entry. It becomes the list's head, which determines the list's score in the
-  -- queue's index.
-  local ids = redis.call('LRANGE', key, '0', request.want)
-  local next_entry = table.remove(ids, tonumber(request.want) + 1)
-  local needs_other_lists = has_other_lists and #ids < tonumber(request.want)
-  if #ids == 0 or needs_other_lists then return nil end
-  -- If the tasks should be shared with idle worker processes, leave the claim to
-  -- tasks/lib/grant_claims.
-  if peers and #ids > peers.least and count_idle(peers) > 0 then return nil end
+-- Claims the tasks of a batch. Returns {id, record, ...}, and how long the task in the middle of
+-- the batch had been ready. Returns nil, without changing anything, if a task is not plain.
+local function grant_plain(batch, request)
   redis.call('ZCARD', KEYS[1] .. 'lease') -- Fail before any write if this key is not a ZSET.
   local worker = string.match(request.claimant, '^[^:]+')
-  local grant = prepare_plain_grant(queue, ids, worker, request.last_fence)
+  local first_fence = next_fence(request.last_fence)
+  local grant = prepare_plain_grant(batch, worker, first_fence)
   if not grant then return nil end
 
-  redis.call('LTRIM', key, string.format('%d', #ids), '-1')
-  rank_list(queue, list, next_entry)
+  for _, list in ipairs(batch.lists) do
+    redis.call('LTRIM', list.key, string.format('%d', list.taken), '-1')
+    rank_list(list.queue, list.name, list.head)
+  end
   redis.call('MSET', unpack(grant.records))
   local lease_ms = tonumber(request.lease_ms)
-  write_leases(grant.members, grant.first_fence, request.claimant, request.nonce, lease_ms)
-  local task = { version = '2', queue = queue, name = grant.name, fence = '' }
-  for i, id in ipairs(ids) do
-    task.fence = grant.fences[i]
-    add_event(id, 'running', task, worker)
+  write_leases(grant.members, first_fence, request.claimant, request.nonce, lease_ms)
+  for _, group in ipairs(grant.groups) do
+    for i = group.first, group.last do
+      group.fence = grant.fences[i]
+      add_event(batch.ids[i], 'running', group, worker)
+    end
+    local size = group.last - group.first + 1
+    change_counter(group.queue, 'ready', -size)
+    change_counter(group.queue, 'bytes', -group.bytes)
+    change_counter(group.queue, 'running', size)
+    change_counter(group.queue, 'started', size)
   end
-  change_counter(queue, 'ready', -#ids)
-  change_counter(queue, 'bytes', -grant.bytes)
-  change_counter(queue, 'running', #ids)
-  change_counter(queue, 'started', #ids)
-  change_counter(queue, 'waited_ms', grant.waited_ms)
-  local middle_id = ids[math.ceil(#ids / 2)]
-  return grant.reply, math.max(0, now - ready_ms_of(middle_id)), next_entry ~= nil
+  local middle = math.ceil(#batch.ids / 2)
+  change_counter(batch.queues[middle], 'waited_ms', grant.waited_ms)
+  return grant.reply, math.max(0, now - ready_ms_of(batch.ids[middle]))
 end
 
 -- Returns whether the fast path can handle a claim request. If so, also returns the time of the
--- next timer, and the results of find_best_list.
+-- next timer.
 local function check_plain_claim(request)
   local QUEUES_LENGTH_MAX = 200
   if #request.queues > QUEUES_LENGTH_MAX then return false end
@@ -180,45 +251,37 @@ local function check_plain_claim(request)
     root .. 'claim-preference'
   )
   -- Give up the fast path if any key listed above exists. The exception is `limits`, which matters
-  -- only if a limit applies to the chosen ready list. That case is checked below.
-  local has_only_limits = rare_keys == 1 and redis.call('EXISTS', root .. 'limits') == 1
-  if rare_keys > 0 and not has_only_limits then return false end
+  -- only if a limit applies to a chosen ready list; see add_turns.
+  request.has_limits = rare_keys == 1 and redis.call('EXISTS', root .. 'limits') == 1
+  if rare_keys > 0 and not request.has_limits then return false end
 
   local next_due = tonumber(redis.call('ZRANGE', root .. 'due', '0', '0', 'WITHSCORES')[2])
   if next_due and next_due <= now then return false end
   local last_grant
   last_grant, request.last_fence, request.routes_version = read_claim_state(request.claimant)
-  if repeated_grant(last_grant, request.nonce) then return false end
-
-  local list, queue, has_other_lists = find_best_list(request.queues, request.served)
-  if not list then return not has_other_lists, next_due end
-  if get_queue_settings(queue).paused then return false end
-  if has_only_limits and has_limit(queue, list) then return false end
-  return true, next_due, list, queue, has_other_lists
+  return not repeated_grant(last_grant, request.nonce), next_due
 end
 
 -- Tries to claim tasks on the fast path. Returns the reply of tasks/claim, or nil without changing
--- anything if the fast path does not apply. With `wakes_others`, another worker is woken if tasks
--- are left. The caller must flush the counters and events.
-local function claim_plain(request, wakes_others)
-  local is_plain, next_due, list, queue, has_other_lists = check_plain_claim(request)
-  if not is_plain then return nil end
-  -- The fast path handles a single ready list. Give up if the claim would have to alternate between
-  -- lists, or wake workers for other lists.
-  local is_one_turn = tonumber(request.want) <= LENGTH.TURN_MAX
-  if has_other_lists and (wakes_others or not is_one_turn) then return nil end
+-- anything if the fast path does not apply. The caller must flush the counters and events.
+local function claim_plain(request)
+  local is_plain, next_due = check_plain_claim(request)
+  local batch = is_plain and choose_batch(request)
+  if not batch then return nil end
+  local size = #batch.ids
   local peers = find_peers(request.claimant, request.served)
+  -- If the tasks should be shared with idle worker processes, leave the claim to
+  -- tasks/lib/grant_claims.
+  if peers and size > peers.least and count_idle(peers) > 0 then return nil end
   local granted = {}
   local waited_ms = -1
-  if list then
-    local has_more
-    granted, waited_ms, has_more = grant_plain(queue, list, request, peers, has_other_lists)
-    if not granted then return nil end
-    if wakes_others and has_more then wake_workers(queue, list, 1, true) end
+  if size > 0 then
+    granted, waited_ms = grant_plain(batch, request)
   end
-  if peers then note_claim(peers, #granted > 0) end
+  if not granted then return nil end
+  if peers then note_claim(peers, size > 0) end
   local next_due_ms = next_due and math.floor(next_due - now) or -1
-  local more = #granted == 2 * tonumber(request.want) and 1 or 0
+  local more = size == batch.want and 1 or 0
   return { granted, next_due_ms, more, tonumber(request.routes_version) or 0, waited_ms }
 end
 

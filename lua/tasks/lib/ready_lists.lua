@@ -62,6 +62,20 @@ local function route_of(list)
   return string.sub(list, 2, cut and cut - 1)
 end
 
+-- Returns whether the caller can run the tasks in a ready list. The list's name is a priority digit
+-- and a route, followed by "~" if the tasks have tenants.
+local function serves(served, list)
+  return string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
+    or string.sub(list, -1) == '~'
+      and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
+end
+
+-- Returns how many of the `wanted` tasks a claim takes from the best list, before it chooses the
+-- best list again.
+local function turn_size(wanted, has_other_lists)
+  return has_other_lists and wanted > LENGTH.TURN_MAX and LENGTH.TURN_MAX or wanted
+end
+
 -- Wakes `amount` idle workers that can run `route`, a task name with any requirements.
 --
 -- Most workers block on the route's marker key. The others watch the event stream, and get a
@@ -97,6 +111,8 @@ return {
   ready_rank = ready_rank,
   rank_list = rank_list,
   route_of = route_of,
+  serves = serves,
+  turn_size = turn_size,
   add_markers = add_markers,
   wake_workers = wake_workers,
 }

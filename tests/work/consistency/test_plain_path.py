@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 
 SWITCHES = {
     "tasks/enqueue": ("function enqueue_plain(values, first)", "\nlocal groups = "),
-    "tasks/claim": ("function claim_plain(request, wakes_others)", "\nlocal more = 0"),
+    "tasks/claim": ("function claim_plain(request)", "\nlocal more = 0"),
     "tasks/finish": ("function finish_plain(values, first, release)", "\nlocal statuses = "),
 }
 """The function of each fast path, and the start of a line that only the general path reaches."""
@@ -73,7 +73,7 @@ enqueues = st.tuples(st.just("enqueue"), st.sampled_from(OPTIONS), st.sampled_fr
 wants = st.sampled_from([1, 2, 10, 100])
 queue_orders = st.sampled_from(["default", "other default", "default other"])
 claims = st.tuples(st.just("claim"), wants, queue_orders)
-refills = st.sampled_from([0, 1, 2, 8, 9])
+refills = st.sampled_from([0, 1, 2, 8, 9, 64])
 finishes = st.tuples(st.just("finish"), st.sampled_from(OUTCOMES), wants, refills, queue_orders)
 lists = st.fixed_dictionaries(
     {
@@ -279,12 +279,35 @@ def test_a_refill_from_a_mixed_backlog_takes_the_fast_path(connection: redis.Red
     assert both.short_calls["tasks/finish"] == 36
 
 
-def test_a_refill_that_overlooks_the_other_lists_is_found(connection: redis.Redis) -> None:
-    """The third refill needs tasks from two lists."""
-    both = BothPaths(connection, ("or needs_other_lists", ""))
+@pytest.mark.parametrize("setting", ["", "0 1 0 0 0"], ids=["by age", "strict"])
+def test_large_batches_take_turns_on_the_fast_path(connection: redis.Redis, setting: str) -> None:
+    """Each batch has tasks of several lists, and one has tasks of both queues."""
+    both = BothPaths(connection)
+    refills = [("finish", OUTCOMES[0], 64, 64, "other default")] * 9
+
+    both.play(("configure", setting), *MIXED_BACKLOG * 2, ("claim", 50, "other default"), *refills)
+
+    assert (both.short_calls["tasks/claim"], both.short_calls["tasks/finish"]) == (1, 9)
+
+
+def test_turns_do_not_pass_lists_that_the_fast_path_has_not_read(connection: redis.Redis) -> None:
+    """The last list is older than the second half of the first one, and far down in the index."""
+    both = BothPaths(connection)
+    unserved = [("enqueue", {"name": f"unserved{number}"}, 1) for number in range(20)]
+    first = ("enqueue", {}, 16)
+
+    both.play(first, *unserved, ("enqueue", {"name": "second"}, 8), first, *[("claim", 12)] * 3)
+
+    assert both.short_calls["tasks/claim"] == 1
+
+
+@pytest.mark.parametrize("fault", ["list.rank < other.rank", "#lists > 1"])
+def test_a_wrong_order_of_turns_is_found(connection: redis.Redis, fault: str) -> None:
+    """The faults keep the claim at one list for too long."""
+    both = BothPaths(connection, (fault, "false"))
 
     with pytest.raises(AssertionError):
-        both.play(*MIXED_BACKLOG, *[("finish", OUTCOMES[0], 7, 7)] * 3)
+        both.play(*MIXED_BACKLOG * 2, ("claim", 64))
 
 
 def test_a_resumed_queue_uses_the_fast_path_again(connection: redis.Redis) -> None:
