@@ -219,6 +219,11 @@ def reroute(root: str, taker: str) -> str:
     return f"{root}reroute:{taker}"
 
 
+def claimant(root: str, name: str) -> str:
+    """The STRING with the nonce and the claims of a claimant's last grant."""
+    return f"{root}claimant:{name}"
+
+
 def process_marker(root: str, process: str) -> str:
     """The ZSET that wakes a worker process when a task is reserved for that process.
 

@@ -10,7 +10,9 @@ ARGV[4]  lease_ms    the lease duration; see tasks/lib/worker_lease
 ARGV[5]  queues      the queues to claim from, as in tasks/claim
 ARGV[6]  served      the routes that the caller can run, as in tasks/claim
 ARGV[7]  release     the release name of the worker's code; "-" if it is not known
-ARGV[8...] outcomes  the outcomes to store. Together with their tasks' records, they should not
+ARGV[8]  prefetch    how many tasks to claim beyond `want`. They have to wait for a slot, so only
+                     the fast path grants them, whose tasks lose nothing by waiting or by a crash
+ARGV[9...] outcomes  the outcomes to store. Together with their tasks' records, they should not
                      exceed about 256 KiB. Each outcome has four arguments:
          kind      an OUTCOME, which says how the run ended, or the long form described below
          member    the claim, "id|fence"
@@ -103,7 +105,10 @@ local function end_plain_call(claim_reply)
   return { plain_statuses, unpack(claim_reply) }
 end
 
-if plain_statuses and ARG.want == '0' then
+local want = tonumber(ARG.want)
+local plain_want = want + ARG.prefetch
+local is_claiming = plain_want > 0
+if plain_statuses and not is_claiming then
   -- The caller wants no new tasks, so the reply's claim fields are placeholders.
   return end_plain_call({ {}, -1, 0, -1, -1 })
 end
@@ -112,7 +117,7 @@ if plain_statuses then
   local claim_request = {
     claimant = ARG.claimant,
     nonce = ARG.nonce,
-    want = ARG.want,
+    want = plain_want,
     lease_ms = ARG.lease_ms,
     queues = ARG.queues,
     served = ARG.served,
@@ -384,6 +389,8 @@ local function refuse_outcome(member, task, was_leased, kind)
   local has_gone = not task and redis.call('HGET', gone_marker(id)) == gone_value(fence)
   if has_gone then return 'duplicate' end
   if was_leased then add_unreadable_dead_letter(id) end
+  -- No work is lost if a task that has not started is released twice.
+  if kind == OUTCOME.RELEASE then return 'stale' end
   local subject = task or { version = 0, fence = '0', queue = '-', name = '-' }
   add_event(id, 'stale-outcome', subject, fence)
   return 'stale'
@@ -436,23 +443,22 @@ local statuses = plain_statuses or commit_all()
 write_records()
 propagate_completions()
 
-local want = tonumber(ARG.want)
-local granted = {}
+local granted = is_claiming and find_previous_grant(ARG.claimant, ARG.nonce)
 local more = 0
 local next_due, waited_ms
-if want > 0 then
-  granted = find_previous_grant(ARG.claimant, ARG.nonce)
-  if not granted then
-    next_due = promote()
-    -- Allow the claim fewer limit and tenant checks than usual. The script must stay short, and
-    -- has already spent time on storing the outcomes.
-    spend_checks(math.min(16, #statuses))
-    local tasks
-    tasks, more, next_due = choose_tasks(ARG.queues, ARG.served, want, ARG.claimant, next_due)
-    granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
-  end
+if not granted and want > 0 then
+  next_due = promote()
+  -- Allow the claim fewer limit and tenant checks than usual. The script must stay short, and has
+  -- already spent time on storing the outcomes.
+  spend_checks(math.min(16, #statuses))
+  local tasks
+  tasks, more, next_due = choose_tasks(ARG.queues, ARG.served, want, ARG.claimant, next_due)
+  granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
+elseif not granted then
+  granted = {}
+  more = math.min(1, plain_want) -- The tasks that could not be prefetched may be ready.
 end
 flush_changes()
 local next_due_ms, permit_requests = next_call_hints(next_due, want == 0 or #granted > 0)
-local routes = want > 0 and (tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0) or -1
+local routes = is_claiming and (tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0) or -1
 return { statuses, granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }

@@ -18,7 +18,7 @@ from coordq.work.tasks.options.table import NOT_IN_FLOWS, OPTIONS, STORED, TaskO
 ROOT: Final = Path(__file__).resolve().parents[2]
 TYPED_OPTIONS: Final = ROOT / "coordq/work/tasks/options/typed.py"
 PLAIN_SPEC: Final = ROOT / "lua/tasks/lib/plain_spec.lua"
-OTHER_PLAIN_LETTERS: Final = (OPTION.MAX_CRASHES, OPTION.MESSAGE_CHAIN, OPTION.UNDECLARED)
+OTHER_PLAIN_LETTERS: Final = (OPTION.MESSAGE_CHAIN, OPTION.UNDECLARED)
 """The words that the fast paths accept too, although they are no options of a call."""
 
 TYPED_TEMPLATE: Final = '''\

@@ -39,6 +39,7 @@ from coordq.work.worker import agent_counters
 from coordq.work.worker.blocked_timeouts import timeout_outcome
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
 from coordq.work.worker.ipc import ChildEvent, load_call
+from coordq.work.worker.prefetch_watch import watch_prefetch
 from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import (
     BUCKETS,
@@ -238,6 +239,8 @@ class ChildPool:
                     child.slots_report = message
                     self._reserve_slots(child.index)
                     self._limit_stuck_children()
+                case "prefetching":
+                    self._watch_prefetch(child)
                 case "isolated":
                     child.isolated_pids.add(message["pid"])
                 case "isolated-ended":
@@ -246,6 +249,11 @@ class ChildPool:
                     child.calls_after_exit.append(load_call(message["call"]))
             self._suspect_turns.handle(child.send, message)
             self.on_message(child, message)
+
+    def _watch_prefetch(self, child: ChildProcess) -> None:
+        child.prefetched_at = clock.monotonic()
+        if child.prefetch_watch is None or child.prefetch_watch.done():
+            child.prefetch_watch = self._background.start(watch_prefetch(self.engine, child))
 
     def _reserve_slots(self, index: int) -> None:
         """Tells the child at `index` how many of its slots it cannot use yet.
@@ -298,7 +306,7 @@ class ChildPool:
         claims = child.claim_table.claims()
         suspects = child.crash_suspects(claims, code)
         is_clean_exit = code == 0 and child.exit_announced and not claims
-        runs = sum(claim.phase is not ClaimPhase.WAITING for claim in claims)
+        runs = sum(claim.phase is ClaimPhase.RUNNING for claim in claims)
         runs += child.claim_table.get(CounterField.MESSAGES_RUNNING)
         self._exited.add(child, exited=True)
         child.close()

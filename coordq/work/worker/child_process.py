@@ -60,6 +60,9 @@ class ChildProcess:
         self.consumer = claim_table.consumer_name(self.log_name)
         self.claim_table = claim_table
         self.phase = ChildPhase.STARTING
+        self.prefetched_at = 0.0
+        """When the child last said that it prefetches, in monotonic seconds."""
+        self.prefetch_watch: asyncio.Task[None] | None = None
         self.started_at = clock.monotonic()
         self.code_version = ""
         self.release = ""

@@ -21,6 +21,7 @@ from coordq.engine.call import PAGE, SMALL_PAGE, chunks
 from coordq.engine.durability import skip_replica_wait
 from coordq.work.tasks.calls.heartbeat import list_worker_claims, reclaim_expired
 from coordq.work.worker.child_pool import ChildPool
+from coordq.work.worker.shared_claim_table import ClaimPhase
 
 _log = logging.getLogger("coordq.worker")
 
@@ -58,6 +59,8 @@ class ClaimComparison:
             # meanwhile.
             claims_now = self._child_pool.claims(self._shard)
             lost &= claims_now.keys()
+            # This process may have revoked a prefetched claim itself.
+            lost = {one for one in lost if claims_now[one][1].phase != ClaimPhase.PREFETCHED}
             for member in lost:
                 child, claim = claims_now[member]
                 child.cancel(claim, "lost")

@@ -114,9 +114,10 @@ class PlainCommand(TypedDict):
     - `stop`: Cancel the running tasks, release their claims, and exit.
     - `dump`: Log the stacks of the async handlers.
     - `claim`: Claim now, because this worker may now try some held tasks.
+    - `revoked`: Give up the prefetched claims from before REVOKED_AT.
     """
 
-    do: Literal["stop", "dump", "claim"]
+    do: Literal["stop", "dump", "claim", "revoked"]
 
 
 ParentCommand = (
@@ -272,9 +273,10 @@ class PlainEvent(TypedDict):
 
     - `shutdown`: RQ's shutdown command has arrived, so the whole worker should drain.
     - `bye`: The child is exiting intentionally.
+    - `prefetching`: The child claims more tasks than it has slots, so watch PREFETCHED_AT.
     """
 
-    event: Literal["shutdown", "bye"]
+    event: Literal["shutdown", "bye", "prefetching"]
 
 
 ChildEvent = (

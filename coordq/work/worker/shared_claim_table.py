@@ -43,6 +43,8 @@ SPARE_ROWS: Final = 256
 
 They hold the claims of handlers in a blocking wait, which do not occupy a slot.
 """
+WATCH_S: Final = 1.0
+"""For how long the parent watches PREFETCHED_AT after a child has said that it prefetches."""
 READ_TRIES: Final = 4
 BUCKETS: Final = 48
 """The number of histogram buckets.
@@ -54,10 +56,10 @@ AGENT_ROWS: Final = 32
 ROW_WORDS: Final = 4
 """The number of counters per agent: succeeded, failed, total milliseconds and running."""
 
-_MAGIC: Final = 0xC0_04_D9_03
+_MAGIC: Final = 0xC0_04_D9_04
 """Increase this when the layout changes, so that a child rejects the table of an older parent."""
 _WORD_BYTES: Final = 8
-_COUNTERS: Final = 16
+_COUNTERS: Final = 17
 _AGENT_ROWS_AT: Final = _COUNTERS + 2 * BUCKETS
 _HEAD_WORDS: Final = _AGENT_ROWS_AT + AGENT_ROWS * ROW_WORDS
 _MEMBER: Final = re.compile(rb"[0-9a-v]{22}\|[0-9]{1,20}\Z")
@@ -69,7 +71,7 @@ _EMPTY: Final = bytes(ROW_SIZE)
 class CounterField(IntEnum):
     """The indexes of the 64-bit fields in the claim table's header.
 
-    The parent writes MAGIC, ROWS, SHARDS and CONSUMER, and the child the others.
+    The parent writes MAGIC, ROWS, SHARDS, CONSUMER and REVOKED_AT, and the child the others.
     """
 
     MAGIC = 0
@@ -106,6 +108,10 @@ class CounterField(IntEnum):
     """The process group of a running RQ job, which must not outlive the child; 0 for none."""
     MESSAGES_ENDED = 14
     """The number of listener runs that have ended, with any outcome."""
+    PREFETCHED_AT = 15
+    """When the child asked for its oldest claim without a slot, in monotonic nanoseconds, or 0."""
+    REVOKED_AT = 16
+    """The child must not start claims that it asked for before this time; see `prefetch_watch`."""
 
 
 class Histogram(IntEnum):
@@ -121,6 +127,8 @@ class ClaimPhase(IntEnum):
     WAITING = 0
     """The handler has not started, or has ended."""
     RUNNING = 1
+    PREFETCHED = 2
+    """The claim has no slot yet, and the parent may revoke it."""
 
 
 @dataclass(frozen=True, slots=True)

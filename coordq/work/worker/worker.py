@@ -333,7 +333,7 @@ class Worker:
         # behind.
         claims = [claim for child in self._child_pool.children for claim in child.claims()]
         amounts = {
-            "task": sum(claim.phase is not ClaimPhase.WAITING for claim in claims),
+            "task": sum(claim.phase is ClaimPhase.RUNNING for claim in claims),
             "message": self._child_pool.messages_running(),
         }
         return " and ".join(pluralize(amount, kind) for kind, amount in amounts.items() if amount)

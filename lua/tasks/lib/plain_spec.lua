@@ -13,7 +13,6 @@ local function read_plain_spec(spec)
     .. OPTION.ESTIMATE
     .. OPTION.HEADERS
     .. OPTION.MAX_ATTEMPTS
-    .. OPTION.MAX_CRASHES
     .. OPTION.MESSAGE_CHAIN
     .. OPTION.PRIORITY
     .. OPTION.REQUIREMENT

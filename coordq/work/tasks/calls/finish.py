@@ -22,6 +22,8 @@ from coordq.work.tasks.stored_error import short_error
 
 OUTCOMES_MAX: Final = 64
 """The maximum number of outcomes in one call. Workers send fewer if the outcomes are expensive."""
+NO_SLOT: Final = "its worker had no free slot"
+"""The reason for releasing a prefetched task."""
 DECODED_MAX: Final = 16 * 1024
 """The largest result, in bytes, that Redis decodes to evaluate a flow's edge conditions.
 
@@ -135,12 +137,14 @@ def finish(
     request: ClaimRequest | None = None,
     *,
     release: str = "",
+    prefetch: int = 0,
 ) -> Call[FinishResult]:
     """Commits outcomes, and claims new tasks as specified by `request`.
 
     The call is idempotent. `release` is the name of the deployed release that ran the tasks.
+    `prefetch` is how many tasks to claim beyond the request's limit, if they are all plain.
     """
-    args: list[Argument] = [*(request or NO_CLAIM).args, release or "-"]
+    args: list[Argument] = [*(request or NO_CLAIM).args, release or "-", prefetch]
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
         if outcome.is_interrupted:

@@ -271,6 +271,8 @@ class ChildMain:
             case "claim":
                 for consumer in self._parts.consumers:
                     consumer.request_claim()
+            case "revoked":
+                self._parts.runner.start_prefetched()
             case "check":
                 self._background.start(self._report_idle(message["round"]))
             case "turn":

@@ -30,6 +30,7 @@ from coordq.work.worker.child.claiming.claim_filter import (
     served_queues,
 )
 from coordq.work.worker.child.claiming.late_options import LateOptions
+from coordq.work.worker.child.claiming.prefetch import Prefetch
 from coordq.work.worker.child.claiming.rerouter import Rerouter
 from coordq.work.worker.child.claiming.slots import Slots
 from coordq.work.worker.child.claiming.task_consumer import TaskConsumer, TaskConsumerContext
@@ -158,6 +159,7 @@ class ChildParts:
             times=times,
             on_failure=on_failure,
             suspects=self.suspects,
+            prefetch=Prefetch(self.slots, self.claim_table, self.parent.send),
             max_cached_runs=settings.max_cached_runs,
             agent_counters=AgentCounterTable(keys_by_agent),
         )

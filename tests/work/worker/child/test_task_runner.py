@@ -18,6 +18,7 @@ from coordq.engine.codes import CRASHES, DUE
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child.claiming.prefetch import Prefetch
 from coordq.work.worker.child.claiming.slots import Slots
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
@@ -47,8 +48,9 @@ async def test_a_claim_that_is_stopped_as_it_arrives_is_given_back(
     loop = asyncio.get_running_loop()
     committed: asyncio.Future[TaskOutcome] = loop.create_future()
     async with await coordq.connect_async(redis_url, namespace=namespace) as client:
+        slots = Slots(table, 1)
         runner = TaskRunner(
-            Slots(table, 1),
+            slots,
             table,
             executor=Executor([]),
             reporter=ProgressReporter(client.engine, loop),
@@ -59,6 +61,7 @@ async def test_a_claim_that_is_stopped_as_it_arrives_is_given_back(
             agent_counters=AgentCounterTable([]),
             on_failure=committed.set_exception,
             suspects=lone_suspects(),
+            prefetch=Prefetch(slots, table, print),
         )
 
         runner.start(replace(a_claim(), **kind), lambda _, outcome: committed.set_result(outcome))
@@ -89,6 +92,7 @@ async def started(
             agent_counters=AgentCounterTable([(agent.name, agent.handlers)]),
             on_failure=committed.set_exception,
             suspects=lone_suspects(),
+            prefetch=Prefetch(slots, table, print),
         )
         runner.start(claim, lambda _, outcome: committed.set_result(outcome))
         yield runner, committed

@@ -99,6 +99,12 @@ def claim_amount(*, refill: int, reserved: int, free_slots: int) -> int:
     return max(0, refill + reserved - overbooked)
 
 
+def amount_with_prefetch(batch: Sequence[EndedRun], *, room: int) -> int:
+    """Returns how many tasks a commit may claim if it prefetches. See `Prefetch.room`."""
+    amount = min(len(batch) + min(room, len(batch)), OUTCOMES_MAX)
+    return amount if amount > 0 and max(map(redis_cost, batch)) == PLAIN_COST else 0
+
+
 def is_lease_fresh(*, unconfirmed_s: float, lease_ms: int) -> bool:
     """Returns whether Redis has answered a heartbeat within half a lease."""
     lease_s = lease_ms / 1000

@@ -2,7 +2,8 @@
 
 A claim occupies a slot from the moment it is received until Redis has acknowledged its outcome. A
 task consumer's loops never count a slot twice: the claim loop reserves free slots before its call,
-and the commit loops request only as many claims as they are about to free.
+and the commit loops request only as many claims as they are about to free. The
+exception is a *prefetched* claim, which waits for a slot; see `prefetch.py`.
 
 A handler that is blocked, waiting for room in a full queue or for a reply, does not count against
 the slots. Its claim stays in the shared claim table, which has spare rows for this purpose.
@@ -32,6 +33,10 @@ class ActiveClaim:
     row: int
     """The claim's row in the shared claim table."""
     claim: Claim
+    asked_at: float = 0.0
+    """When the call that granted the claim was made, in monotonic seconds."""
+    is_admitted: bool = False
+    """Whether the run counts towards `Slots.admitted`."""
     waiting: bool = True
     """True until the handler starts, and again while a large result is being stored."""
     task: asyncio.Task[Any] | None = None
@@ -71,6 +76,8 @@ class Slots:
         Each entry is the name of the full queue that the handler waits for, or "" for other waits.
         """
         self.size = size
+        self.admitted = 0
+        """How many runs were allowed to start, and have no outcome yet."""
         self.held_by_predecessors = 0
         """Slots that are still in use in older children which this one replaces."""
         self.active: dict[str, ActiveClaim] = {}
@@ -86,9 +93,14 @@ class Slots:
 
     @property
     def free(self) -> int:
-        """The number of slots available. It can be negative after blocked handlers resume."""
+        """The number of slots available. Prefetching or resumed handlers can make it negative."""
         unused = self.size - self.in_use - self.held_by_predecessors
         return min(unused, len(self._free_rows)) - self._reserved
+
+    @property
+    def can_admit(self) -> bool:
+        """Whether another handler may run now, although outcomes may still occupy the slots."""
+        return self.admitted - len(self._waits) + self.held_by_predecessors < self.size
 
     def count_wait(self, claim: CurrentClaim, change: int, queue: str) -> None:
         """Records the start (1) or end (-1) of a blocking wait. See `handler_state.waiting`."""
@@ -139,18 +151,25 @@ class Slots:
         self.update_waiters()
         return amount
 
+    def overbook(self, amount: int) -> None:
+        """Reserves slots for a claim call even if they are not free."""
+        self._reserved += amount
+        self.update_waiters()
+
     def release(self, amount: int) -> None:
         """Releases the slots that were reserved for a claim call."""
         self._reserved -= amount
         self.update_waiters()
 
-    def add(self, claim: Claim) -> ActiveClaim:
+    def add(
+        self, claim: Claim, asked_at: float = 0.0, phase: ClaimPhase = ClaimPhase.WAITING
+    ) -> ActiveClaim:
         """Puts a claim into a free slot. Call `update_waiters` after a series of changes."""
         row = self._free_rows.pop()
         # Record the claim in the table shared with the parent. The parent then knows the claim,
         # even if this child is blocked or dies.
-        self._claim_table.write(row, claim.key.encode(), phase=ClaimPhase.WAITING)
-        active = ActiveClaim(row, claim)
+        self._claim_table.write(row, claim.key.encode(), phase=phase)
+        active = ActiveClaim(row, claim, asked_at)
         self.active[claim.key] = active
         return active
 

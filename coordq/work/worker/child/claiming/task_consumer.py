@@ -16,6 +16,8 @@ are therefore immediate when the child is quiet, and batched under load, without
 When a busy child claims additional tasks, Redis leaves a fair share for the idle children of all
 workers; see lua/tasks/lib/idle_peers.lua.
 
+In a backlog of short tasks, a commit claims more tasks than it has slots for; see `prefetch.py`.
+
 `consumer_rules.py` decides the size of batches and claims, and when to claim a delayed task.
 """
 
@@ -25,7 +27,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
@@ -141,6 +143,7 @@ class TaskConsumer:
         self.shard = shard
         self._context = context
         self._slots = context.slots
+        self._prefetch = context.runner.prefetch
         self._claim_filter = claim_filter
         self._root = keys.root(context.engine.namespace, shard)
         self._served_routes: list[bytes] = []
@@ -222,7 +225,9 @@ class TaskConsumer:
 
     # -- Claiming tasks ----------------------------------------------------------------------------
 
-    def _claim_request(self, suffix: str, want: int, *, refill: int = 0) -> ClaimRequest:
+    def _claim_request(
+        self, suffix: str, want: int, *, refill: int = 0, prefetch: int = 0
+    ) -> ClaimRequest:
         # Give each request a new nonce. If a reply is lost, the request is resent with the same
         # nonce, and Redis returns the same tasks.
         self._nonce += 1
@@ -231,7 +236,7 @@ class TaskConsumer:
         claim_filter = self._claim_filter
         saturated = self._slots.saturated_names()
         served = claim_filter.routes_without(saturated)
-        if want > refill and self._shares_tasks and not saturated:
+        if want + prefetch > refill and self._shares_tasks and not saturated:
             is_idle = self._slots.in_use == 0
             served = sharing_with(claim_filter.peers, served, is_idle=is_idle, refill=refill)
         queues = "" if claim_filter.is_large else claim_filter.queue_order
@@ -526,24 +531,32 @@ class TaskConsumer:
             refill = 0
             self._turn_ends = clock.monotonic() + TURN_S
         wanted = self._claims_wanted(refill, reserved)
+        prefetch = self._prefetch_wanted(batch, wanted) if refill and not reserved else 0
 
         request = None
         finished = None
-        try:
-            if wanted:
-                request = self._claim_request(suffix, wanted, refill=refill)
-                request = await self._window.select(connection, request)
-            if batch or wanted:
-                finished = await self._commit(connection, batch, request)
-        finally:
-            self._slots.release(reserved)
-        # Free the slots only after the commit. The parent releases a claim that has no slot, and
-        # the claim must stay valid until Redis has the outcome.
-        self._free_slots(batch, finished)
-
         tasks_seen = COULD_NOT_CLAIM
+        with ExitStack() as prefetching:
+            try:
+                if wanted or prefetch:
+                    request = self._claim_request(suffix, wanted, refill=refill, prefetch=prefetch)
+                    request = await self._window.select(connection, request)
+                if prefetch:
+                    growth = max(0, wanted + prefetch - refill)
+                    call = self._prefetch.call(self._asked_at[suffix], growth=growth)
+                    prefetching.enter_context(call)
+                if batch or wanted:
+                    finished = await self._commit(connection, batch, request, prefetch)
+            finally:
+                self._slots.release(reserved)
+            # Free the slots only after the commit. The parent releases a claim that has no slot,
+            # and the claim must stay valid until Redis has the outcome.
+            self._free_slots(batch, finished)
+            if finished is not None and request is not None:
+                tasks_seen = self._start_claimed(suffix, finished.claimed)
+                self._prefetch.note_reply(is_full=tasks_seen == wanted + prefetch)
         if finished is not None and request is not None:
-            tasks_seen = await self._follow_up(connection, suffix, request, finished.claimed)
+            tasks_seen += await self._follow_up(connection, suffix, request, finished.claimed)
         self._slots.update_waiters()
         for probe in probes:
             if not probe.done():  # The caller may have been cancelled.
@@ -551,7 +564,7 @@ class TaskConsumer:
         if batch and self._slots.in_use == 0 and self._shares_tasks:
             self._restart_idle_timer()
 
-        may_have_left_tasks = not wanted and not expects_no_tasks
+        may_have_left_tasks = request is None and not expects_no_tasks
         if may_have_left_tasks and (is_sharded or batch_fills_call):
             await self._wake_claim_loop(connection)
 
@@ -562,11 +575,11 @@ class TaskConsumer:
         request: ClaimRequest,
         claimed: ClaimResult,
     ) -> int:
-        """Starts the tasks that were claimed in the same Redis call as a commit.
+        """Looks for the tasks that the claim in a commit could not take.
 
-        Returns a positive number if that call found any work or more may be ready, and 0 otherwise.
+        Returns a positive number if such tasks may be ready, and 0 otherwise.
         """
-        tasks_seen = self._start_claimed(suffix, claimed) + len(claimed.permit_requests)
+        tasks_seen = len(claimed.permit_requests)
         if claimed.permit_requests:
             await self._claim_with_permits(connection, suffix, claimed)
         has_more = await self._has_more_to_try(request, claimed) or claimed.more
@@ -610,6 +623,13 @@ class TaskConsumer:
             return 0
         return self._within_max_tasks(amount)
 
+    def _prefetch_wanted(self, batch: list[EndedRun], wanted: int) -> int:
+        """Returns how many tasks a commit claims beyond the `wanted` ones, which have a slot."""
+        amount = consumer_rules.amount_with_prefetch(batch, room=self._prefetch.room())
+        if amount <= wanted or not self._shares_tasks or not self._may_claim():
+            return 0
+        return max(0, self._within_max_tasks(amount) - wanted)
+
     def _within_max_tasks(self, amount: int) -> int:
         """Caps a number of tasks, so that starting them does not exceed the child's `max_tasks`."""
         return self._context.limits.remaining(amount, started=self._context.runner.tasks_started)
@@ -619,13 +639,14 @@ class TaskConsumer:
         connection: SharedConnection,
         batch: list[EndedRun],
         request: ClaimRequest | None,
+        prefetch: int,
     ) -> FinishResult | None:
         """Commits a batch of outcomes.
 
         If the call fails, commits the outcomes one by one and returns None.
         """
         try:
-            return await self._finish(connection, batch, request)
+            return await self._finish(connection, batch, request, prefetch)
         except CoordqError as error:
             await self._refusals.pause("finishing", error)
         # Commit the outcomes one by one. A single bad outcome fails a whole call, and must not
@@ -636,10 +657,16 @@ class TaskConsumer:
         return None
 
     async def _finish(
-        self, connection: SharedConnection, batch: list[EndedRun], request: ClaimRequest | None
+        self,
+        connection: SharedConnection,
+        batch: list[EndedRun],
+        request: ClaimRequest | None,
+        prefetch: int = 0,
     ) -> FinishResult:
         outcomes = [outcome for _, outcome in batch]
-        call = finish(self.shard, outcomes, request, release=self._context.release)
+        call = finish(
+            self.shard, outcomes, request, release=self._context.release, prefetch=prefetch
+        )
         finished = await connection.run(call)
         if self._context.task_log is not None:
             self._context.task_log.write(batch, finished.statuses)
@@ -669,8 +696,9 @@ class TaskConsumer:
             self._slots.remove(active)
         if finished is None or "stale" not in finished.statuses:
             return
-        for (active, _), status in zip(batch, finished.statuses, strict=True):
-            if status == "stale":
+        for (active, outcome), status in zip(batch, finished.statuses, strict=True):
+            has_started = outcome.kind != "release" or outcome.is_interrupted
+            if status == "stale" and has_started:
                 _log.warning(
                     "task %s (%s): its outcome was rejected because the claim was lost",
                     active.claim.id,
@@ -684,10 +712,13 @@ class TaskConsumer:
         # claim calls can together return too many.
         allowed = self._within_max_tasks(len(claimed.claims)) if self._open else 0
         # The parent takes a reply for lost after a lease, and may have released these claims.
-        if clock.monotonic() - self._asked_at[suffix] >= self._context.lease_ms / 1000:
+        asked_at = self._asked_at[suffix]
+        if clock.monotonic() - asked_at >= self._context.lease_ms / 1000:
             allowed = 0
         for granted in claimed.claims[:allowed]:
-            runner.start(granted, self.commit)
+            runner.start(granted, self.commit, asked_at)
+        if self._prefetch.waiting:
+            runner.start_prefetched()
         for granted in claimed.claims[allowed:]:
             runner.release_immediately(granted, self.commit)
         self._schedule_claim(claimed.next_due_ms)

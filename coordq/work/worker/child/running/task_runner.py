@@ -33,11 +33,12 @@ from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.process.redis_outages import call_until_answered
 from coordq.work.replay.identity import running_task
 from coordq.work.tasks.calls.claim import Claim, ClaimLike, ClaimResult
-from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
+from coordq.work.tasks.calls.finish import DECODED_MAX, NO_SLOT, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import get_suspicion, start_suspect
 from coordq.work.values.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child.claiming.prefetch import Prefetch
 from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
@@ -99,6 +100,7 @@ class TaskRunner:
     agent_counters: AgentCounterTable
     on_failure: Callable[[BaseException], None]
     suspects: Suspects
+    prefetch: Prefetch
     max_cached_runs: int = 0
     handler_key: Callable[[Claim], str] = HANDLER_NAME
     """Returns a claim's key in the timeout, delay and counter tables. See `HandlerTable`."""
@@ -113,6 +115,7 @@ class TaskRunner:
         self._resumed: dict[object, ActiveClaim] = {}
         """The latest claim of each run that has resumed, by its asyncio task."""
         self._pacer = StartPacer()
+        self._will_start_prefetched = False
         self.started = 0
         self.tasks_started = 0
         """The number of tasks started so far, which is compared with `max_tasks`.
@@ -125,13 +128,42 @@ class TaskRunner:
         self._succeeded = 0
         self._failed = 0
 
-    def start(self, claim: Claim, commit: Commit) -> None:
+    def start(self, claim: Claim, commit: Commit, asked_at: float = 0.0) -> None:
         """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
         self.started += 1
         if claim.spec.name != END_NOTICE.NAME:
             self.tasks_started += 1
-        active = self.slots.add(claim)
+        must_wait = self.prefetch.is_active
+        phase = ClaimPhase.PREFETCHED if must_wait else ClaimPhase.WAITING
+        active = self.slots.add(claim, asked_at, phase)
         active.commit = commit
+        if must_wait:
+            self.prefetch.waiting.append(active)
+        else:
+            self._admit(active)
+
+    def start_prefetched(self) -> None:
+        """Starts the prefetched claims for which there is a slot, and gives up revoked ones."""
+        self._will_start_prefetched = False
+        prefetch = self.prefetch
+        waiting = prefetch.waiting
+        while waiting and (self.slots.can_admit or prefetch.is_revoked(waiting[0])):
+            active = waiting.popleft()
+            self.slots.set_phase(active, ClaimPhase.WAITING)
+            self._admit(active)
+        prefetch.publish()
+
+    def _admit(self, active: ActiveClaim) -> None:
+        claim = active.claim
+        if self.prefetch.is_revoked(active):
+            self.prefetch.note_reply(is_full=False)
+            self._finish(active, outcomes.released(claim, because=NO_SLOT))
+            return
+        if active.reason:  # It was stopped while it waited for a slot.
+            self._finish(active, None)
+            return
+        active.is_admitted = True
+        self.slots.admitted += 1
         if claim.unreadable:
             self._fail_unreadable(active, claim.unreadable)
         elif claim.crashes >= CRASHES.SUSPECT:
@@ -177,9 +209,8 @@ class TaskRunner:
         """Fails a task whose record cannot be parsed. Redis keeps its options and arguments."""
         _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
         error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
-        active.outcome = outcomes.failed(active.claim, error, "unrecognized-data")
         self._failed += 1
-        active.commit(active, active.outcome)
+        self._hand_over(active, outcomes.failed(active.claim, error, "unrecognized-data"))
 
     async def _load_and_start(self, active: ActiveClaim) -> None:
         if run := await self.cache.resume(active.claim):
@@ -252,7 +283,7 @@ class TaskRunner:
         """Writes the counters into the claim table."""
         self.claim_table.put(CounterField.SUCCEEDED, self._succeeded)
         self.claim_table.put(CounterField.FAILED, self._failed)
-        self.claim_table.put(CounterField.RUNNING, len(self.slots.active))
+        self.claim_table.put(CounterField.RUNNING, self.slots.admitted)
 
     def write_times(self) -> None:
         """Writes the timings and the per-agent counters into the claim table.
@@ -260,7 +291,7 @@ class TaskRunner:
         Call this before `write_counters`, so that the parent sees the duration of every run that it
         counts as ended.
         """
-        claims = self.slots.active.values()
+        claims = [active for active in self.slots.active.values() if active.is_admitted]
         start_times = (active.started_at for active in claims if active.started_at)
         self.times.write(self.claim_table, start_times)
         handler_keys = (self.handler_key(active.claim) for active in claims)
@@ -430,9 +461,19 @@ class TaskRunner:
             active.watcher.cancel()
             # Break the reference cycle between the claim and the cancelled watcher's traceback.
             active.watcher = None
+        self._hand_over(active, outcome)
+
+    def _hand_over(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+        """Passes an outcome to its consumer, and the run's place to a prefetched claim."""
         active.outcome = outcome
         if not self.withholds_outcomes:
             active.commit(active, outcome)
+        if active.is_admitted:
+            active.is_admitted = False
+            self.slots.admitted -= 1
+            if self.prefetch.waiting and not self._will_start_prefetched:
+                self._will_start_prefetched = True
+                asyncio.get_running_loop().call_soon(self.start_prefetched)
 
     def _deadline_ns(self, claim: Claim) -> int:
         """Returns the time at which the parent enforces this task's timeout.
