@@ -27,6 +27,7 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import read_as
 from coordq.base.wording import join_names, pluralize
+from coordq.engine import scripts
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.work.process.redis_outages import call_until_answered
@@ -148,6 +149,8 @@ class ChildPool:
         """Starts all children."""
         for index in range(self.settings.processes):
             await self._start_child(index)
+        # Link this script while the children start. It takes too long for a first revocation.
+        scripts.load("tasks/finish")
 
     @property
     def serving(self) -> list[ChildProcess]:
