@@ -57,7 +57,7 @@ RETRYING: Final = "retrying"
 class Task(JSONFields):
     """A snapshot of a task at the time it was read."""
 
-    JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting", "superseded")
+    JSON_HIDDEN: ClassVar = ("spec", "raw", "ended_waiting", "superseded", "has_journal")
     JSON_PROPERTIES: ClassVar = ("priority", "max_attempts", "job_id")
 
     id: str
@@ -102,6 +102,8 @@ class Task(JSONFields):
     """Whether a later enqueue with the same unique key prevents a manual retry of this task."""
     args_deleted: bool = False
     """Whether the arguments were deleted by a purge or to free memory, which prevents a retry."""
+    has_journal: bool = False
+    """Whether the task has stored steps or waits. Without them, its success cannot be undone."""
     journal_deleted: bool = False
     """Whether the journal was deleted to free memory, so that the steps cannot be read."""
     held: bool = False
@@ -252,6 +254,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         ended_waiting=FLAG.ENDED_WAITING in flags,
         held=FLAG.HELD in flags and not state.ended,
         args_deleted=FLAG.ARGUMENTS_DELETED in flags,
+        has_journal=FLAG.HAS_JOURNAL in flags,
         journal_deleted=FLAG.JOURNAL_DELETED in flags,
         superseded=FLAG.SUPERSEDED in flags,
         args=_json(arguments),

@@ -16,7 +16,7 @@ from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, chunks
+from coordq.engine.call import BLOCK_S, blocking, chunks
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.work.tasks.results.completion import CompletionKind, UnreadNotifications
 from coordq.work.tasks.results.handler_waits import check_may_block, new_cycle_detector
@@ -43,6 +43,10 @@ class AsyncCompletionWaiter[T]:
         self._closed = False
         self._unread = UnreadNotifications()
 
+    def subscription(self, task_id: str) -> str:
+        """Returns the reply list for the enqueue of a new task, or "" if no wait is expected."""
+        return self.reply_to if self._unread.subscribe(task_id) else ""
+
     async def wait(self, subject: str, timeout: float | None) -> T:
         """Waits until a task or flow has ended, and returns it.
 
@@ -51,11 +55,14 @@ class AsyncCompletionWaiter[T]:
         if inline.runner is not None and timeout != 0:
             await inline.runner.before_wait_async(self._engine, self._kind, subject, timeout)
         with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
-            (ended,) = await self._engine.run(self._kind.watch([subject], self.reply_to))
+            ended = None
+            if not self._unread.will_include(subject, timeout):
+                (ended,) = await self._engine.run(self._kind.watch([subject], self.reply_to))
             if ended is not None:
                 self._unread.note_direct_read(subject)
             elif timeout is None or timeout > 0:
                 await check_may_block(self._engine, self._kind.noun, subject)
+                self._unread.note_wait(subject, timeout)
             return await wait(timeout) if ended is None else ended
 
     def expect(self, subject: str) -> AbstractContextManager[_Wait[T]]:
@@ -104,12 +111,14 @@ class AsyncCompletionWaiter[T]:
 
     async def _listen(self, shard: int) -> None:
         waiting = self._waiting[shard]
-        connection = await self._engine.dedicated(shard)
         key = keys.reply_list(keys.root(self._engine.namespace, shard), self.reply_to)
         check_at = monotonic() + CHECK_EVERY_S
         try:
             while waiting:
-                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+                # Borrow from the pool, since a lone task's wait would otherwise have to connect.
+                reply = await self._engine.execute(
+                    shard, "BLPOP", key, blocking(BLOCK_S), timeout_s=BLOCK_S
+                )
                 ends = read_each("completion", self._kind.read, [reply[1:]]) if reply else []
                 if ends:
                     await self._deliver(waiting, *ends[0])
@@ -119,12 +128,10 @@ class AsyncCompletionWaiter[T]:
         except Exception as error:  # noqa: BLE001 - those who wait raise it
             _fail(waiting, list(waiting), error)
         finally:
-            # Unregister before awaiting the close, so that a caller arriving meanwhile starts a new
-            # asyncio task to read the reply list.
             del self._listeners[shard]
-            await connection.close()
 
     async def _deliver(self, waiting: _Waiting[T], subject: str, ended: T) -> None:
+        self._unread.note_notification(subject, ended)
         if self._unread.may_include(subject) and subject in waiting:
             # Read the current record, because the notification may be left over from an earlier
             # wait, and the task may have been retried since. If the record is gone or unreadable,

@@ -7,13 +7,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.engine.call import Call
+from coordq.base.clock import redis_now_ms
+from coordq.base.ids import created_ms, shard_of
+from coordq.engine.call import BLOCK_S, Call
 from coordq.errors import WaitTimeout, ending_error
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
 
-READ_DIRECTLY_MAX: Final = 10_000
+REMEMBERED_MAX: Final = 10_000
 """How many IDs `UnreadNotifications` remembers."""
+AT_ONCE_MS: Final = 50
+"""A wait begins "at once" if its task is at most this old."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,16 +52,51 @@ TASKS: Final = CompletionKind("task", queries.notify_on_completion, queries.read
 
 
 class UnreadNotifications:
-    """Tells whether a notification may be left over from an earlier wait of this client.
+    """Knows which notifications a reply list will get, and which of them may be outdated.
 
     Redis sends a notification even if its caller has stopped waiting, or has read the outcome
     directly. If the task is then retried, a later caller could receive the outdated outcome. So a
     waiter verifies such a notification by reading the task or flow again.
+
+    An enqueue can subscribe to its task's notification, which saves the wait a call. Each wait that
+    begins at once allows one such enqueue on its shard. That wait also empties the shard's reply
+    list, so notifications that nobody wants cannot pile up.
     """
 
     def __init__(self) -> None:
         self._has_abandoned_wait = False
-        self._read_directly: OrderedDict[str, None] = OrderedDict()
+        self._doubtful: OrderedDict[str, None] = OrderedDict()
+        self._subscribed: OrderedDict[str, None] = OrderedDict()
+        """The tasks whose enqueue has subscribed, until their notification is read."""
+        self._shards_to_subscribe: set[int] = set()
+
+    def subscribe(self, task_id: str) -> bool:
+        """Returns whether the enqueue of a new task should subscribe, and records that it does.
+
+        Call this before the enqueue, since another caller may read the notification at any time.
+        """
+        if not self._shards_to_subscribe or shard_of(task_id) not in self._shards_to_subscribe:
+            return False
+        self._shards_to_subscribe.discard(shard_of(task_id))
+        _remember(self._subscribed, task_id)
+        return True
+
+    def will_include(self, subject: str, timeout: float | None) -> bool:
+        """Returns whether a wait can rely on the subscription of the enqueue."""
+        return subject in self._subscribed and _begins_at_once(subject, timeout)
+
+    def note_wait(self, subject: str, timeout: float | None) -> None:
+        """Records that a caller is about to wait for a notification."""
+        if _begins_at_once(subject, timeout):
+            self._shards_to_subscribe.add(shard_of(subject))
+
+    def note_notification(self, subject: str, ended: object) -> None:
+        """Records that a notification has been taken from the reply list."""
+        if subject in self._subscribed:
+            self._subscribed.pop(subject, None)
+            # The task may have ended and been retried before its wait began.
+            if not _is_final(ended):
+                _remember(self._doubtful, subject)
 
     def note_abandoned_wait(self) -> None:
         """Records that a caller has stopped waiting. Its notification may come at any time."""
@@ -65,13 +104,31 @@ class UnreadNotifications:
 
     def note_direct_read(self, subject: str) -> None:
         """Records that a caller has got the outcome of a task or flow without its notification."""
-        self._read_directly[subject] = None
-        if len(self._read_directly) > READ_DIRECTLY_MAX:
-            self._read_directly.popitem(last=False)
+        _remember(self._doubtful, subject)
 
     def may_include(self, subject: str) -> bool:
         """Returns whether a notification for this task or flow ID may be outdated."""
-        return self._has_abandoned_wait or subject in self._read_directly
+        return self._has_abandoned_wait or subject in self._doubtful
+
+
+def _remember(ids: OrderedDict[str, None], subject: str) -> None:
+    ids[subject] = None
+    if len(ids) > REMEMBERED_MAX:
+        ids.popitem(last=False)
+
+
+def _begins_at_once(subject: str, timeout: float | None) -> bool:
+    """Returns whether a wait follows its enqueue closely, and has time to poll.
+
+    Any other wait reads the task first, because the notification may have expired or been lost.
+    """
+    can_poll = timeout is None or timeout > BLOCK_S
+    return can_poll and redis_now_ms() - created_ms(subject) <= AT_ONCE_MS
+
+
+def _is_final(ended: object) -> bool:
+    """Returns whether a task has an outcome that no retry can replace."""
+    return isinstance(ended, Task) and ended.state is TaskState.SUCCEEDED and not ended.has_journal
 
 
 def held_timeout(task_id: str) -> WaitTimeout:

@@ -39,6 +39,7 @@ class _ReplyList:
         # The lock is reentrant because a Unix signal handler may interrupt this thread and also
         # wait for a result.
         self.lock = threading.RLock()
+        self.unread = UnreadNotifications()
         self.inboxes: dict[str, list[_Inbox]] = {}
         """The inboxes of the waiting callers, keyed by task or flow ID."""
         self.receivers: dict[int, dict[_Inbox, None]] = {}
@@ -60,21 +61,28 @@ class CompletionWaiter[T]:
         self._engine = engine
         self._kind = kind
         self._reply_list = ProcessLocal(_ReplyList)
-        self._unread = UnreadNotifications()
 
     @property
     def reply_to(self) -> str:
         """The name of the reply list. A forked process gets a new name."""
         return self._reply_list.get().name
 
+    def subscription(self, task_id: str) -> str:
+        """Returns the reply list for the enqueue of a new task, or "" if no wait is expected."""
+        reply_list = self._reply_list.get()
+        return reply_list.name if reply_list.unread.subscribe(task_id) else ""
+
     def wait(self, subject: str, timeout: float | None) -> T:
         """Waits until a task or flow has ended, and returns it. Raises NotFound or WaitTimeout."""
         if inline.runner is not None and timeout != 0:
             inline.runner.before_wait(self._engine, self._kind, subject, timeout)
+        unread = self._reply_list.get().unread
         with self.expect(subject) as wait:
-            ended = self._look_up(subject)
+            # Ask only now that the inbox exists, so that no other thread can drop the notification.
+            ended = None if unread.will_include(subject, timeout) else self._look_up(subject)
             if ended is None and (timeout is None or timeout > 0):
                 check_may_block(self._engine, self._kind.noun, subject)
+                unread.note_wait(subject, timeout)
             return wait(timeout) if ended is None else ended
 
     @contextmanager
@@ -88,7 +96,7 @@ class CompletionWaiter[T]:
         try:
             yield partial(self._receive, subject, inbox, receivers)
         except BaseException:
-            self._unread.note_abandoned_wait()
+            reply_list.unread.note_abandoned_wait()
             raise
         finally:
             with reply_list.lock:
@@ -111,7 +119,7 @@ class CompletionWaiter[T]:
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)
             if ended is None:  # Poll directly, because a failover may have lost the notification.
                 ended = self._look_up(subject)
-            elif self._unread.may_include(subject):
+            elif self._reply_list.get().unread.may_include(subject):
                 # Read the current record, because the notification may be left over from an
                 # earlier wait, and the task may have been retried since. If the record has
                 # expired, use the notification anyway.
@@ -127,7 +135,7 @@ class CompletionWaiter[T]:
         """Returns a task or flow that has ended. Otherwise asks Redis for a notification."""
         (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
         if ended is not None:
-            self._unread.note_direct_read(subject)
+            self._reply_list.get().unread.note_direct_read(subject)
         return ended
 
     def _next(
@@ -152,6 +160,7 @@ class CompletionWaiter[T]:
                     break
                 subject, outcome = ends[0]
                 with reply_list.lock:
+                    reply_list.unread.note_notification(subject, outcome)
                     for waiting_inbox in reply_list.inboxes.get(subject, ()):
                         waiting_inbox.put(outcome)
             else:
