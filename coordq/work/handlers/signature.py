@@ -35,6 +35,7 @@ from coordq.work.handlers.injection import (
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.values.argument_errors import explain_problems, invalid_argument, no_such_parameter
 from coordq.work.values.model_values import ModelConverter, has_model_type
+from coordq.work.values.payload import WrittenArguments
 from coordq.work.values.round_trip import ValueChanged
 from coordq.work.values.secret_arguments import names_in_schema, secret_fields
 from coordq.work.values.text_values import (
@@ -423,7 +424,9 @@ class Signature:
             for name, value in values.items():
                 self._check(name, value, exact=codec.simple)
             written = codec.to_jsonable(values)
-            return DetailedArguments(written, originals) if originals else written
+            if originals:
+                return DetailedArguments(written, originals)
+            return WrittenArguments(written) if codec.simple else written
         except InvalidArguments:
             raise
         except ValueChanged as error:

@@ -241,7 +241,7 @@ class TaskFunction[**P, R]:
             InvalidArguments: The arguments do not match the handler.
         """
         task = self._make_task(args, kwargs)
-        return task.name, task.arguments, task.options
+        return task.name, dict(task.arguments), task.options
 
     def flow_item(
         self, arguments: Mapping[str, Any], *, deferred: Collection[str] = ()
@@ -255,7 +255,7 @@ class TaskFunction[**P, R]:
             InvalidArguments: The arguments do not match the handler.
         """
         task = self._make_task((), arguments, deferred=deferred, in_flow=True)
-        return task.name, task.arguments, task.options
+        return task.name, dict(task.arguments), task.options
 
     def schedule_item(self, arguments: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
         """Returns a (name, arguments, options) tuple for a schedule. Raises InvalidArguments.
@@ -370,9 +370,8 @@ class TaskFunction[**P, R]:
         # Fill in placeholders, as in `unique="user:{id}"`. For a flow node, leave that to the flow,
         # which alone knows the final arguments.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
-        if type(arguments) is not dict:
+        if isinstance(arguments, value_details.DetailedArguments):
             options = value_details.with_header(options, arguments)
-            arguments = dict(arguments)
         task = OutgoingTask(self._name_of_call(), arguments, dict(options))
         if signature.secret_names or self.handler.hooks.has_end_hooks:
             task.options.update(self.handler.with_reserved_headers(task.options))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from itertools import filterfalse
 from typing import Any, Final
 
@@ -29,9 +31,19 @@ FLAT: Final = frozenset({str, int, bool, type(None)})
 """The types whose values need no check."""
 _PLAIN_DEPTH_MAX: Final = 32
 _PLAIN_INT_BITS_MAX: Final = 1024
+_ESCAPE: Final = re.compile(rb"\\.")
+_AS_SQUARE_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
+_NO_BRACKET_OR_QUOTE: Final = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 
 PartsOf = Callable[[object], Collection[object] | None]
 """Returns the values inside an object, or None if it has none. Raises if the object is invalid."""
+
+
+class WrittenArguments(dict[str, Any]):
+    """Arguments that `Signature.bind` has written, so they consist only of JSON's own types.
+
+    Give the user a plain `dict` instead, since an edit could add anything.
+    """
 
 
 def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
@@ -39,8 +51,15 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
 
     Raises InvalidArguments, PayloadTooLarge.
     """
-    if type(args) is not dict:
+    is_written = isinstance(args, WrittenArguments)
+    if not is_written and type(args) is not dict:
         args = _as_dict(name, args)
+    if is_written and not FLAT.issuperset(map(type, args.values())):
+        # The JSON of written arguments shows all that can still be wrong, which saves a walk.
+        with suppress(ValueError):
+            text = to_json(args)
+            if len(text) <= size_max and is_plain_text(text):
+                return text
     for key, value in args.items():
         if type(key) is not str:
             raise _refused(name, f"the parameter name {key!r} is not a string")
@@ -55,6 +74,20 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
     if len(text) > DIGITS_MAX and has_long_number(text):
         _read_back(name, text)
     return text
+
+
+def is_plain_text(text: bytes) -> bool:
+    """Returns True if JSON certainly has no NaN, infinity, overlong number or deep nesting."""
+    if b"NaN" in text or b"Infinity" in text or (len(text) > DIGITS_MAX and has_long_number(text)):
+        return False
+    if text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
+        return True
+    # Keep only the brackets outside strings. Each round then removes the innermost pairs.
+    marks = _ESCAPE.sub(b"", text).translate(_AS_SQUARE_BRACKETS, _NO_BRACKET_OR_QUOTE)
+    brackets = b"".join(marks.split(b'"')[::2])
+    for _ in range(DEPTH_MAX):
+        brackets = brackets.replace(b"[]", b"")
+    return not brackets
 
 
 def _read_back(name: str, text: bytes) -> None:

@@ -20,10 +20,9 @@ from inspect import Parameter
 from types import NoneType, UnionType
 from typing import Any, Final
 
-from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.values.numeric_dates import reject_numeric_dates
-from coordq.work.values.payload import DEPTH_MAX, is_plain_json
+from coordq.work.values.payload import DEPTH_MAX, is_plain_json, is_plain_text
 from coordq.work.values.portable_schema import portable_schema
 from coordq.work.values.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.values.secret_arguments import unmask
@@ -514,10 +513,10 @@ def check_result(body: bytes) -> None:
     Raises ValueError for an integer that is too long to be read.
     """
     # Parsing is slow, so parse the JSON only if a quick search finds a possible problem.
-    if b"NaN" in body or b"Infinity" in body or (len(body) > DIGITS_MAX and has_long_number(body)):
-        json.loads(body, parse_constant=_refuse_constant)
-    if body.count(b"[") + body.count(b"{") > DEPTH_MAX:
-        check_json(json.loads(body), exact=False)
+    if not is_plain_text(body):
+        value = json.loads(body, parse_constant=_refuse_constant)
+        if body.count(b"[") + body.count(b"{") > DEPTH_MAX:
+            check_json(value, exact=False)
 
 
 def check_nulls(value: Any, body: bytes) -> None:

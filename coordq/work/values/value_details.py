@@ -22,6 +22,7 @@ from typing import Any, Final
 from coordq.base.json_fields import dump_json, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.work.values.headers import DETAILS_HEADER, check_headers
+from coordq.work.values.payload import WrittenArguments
 from coordq.work.values.round_trip import SCALARS, field_names, parts_of
 
 WHOLE: Final = ""
@@ -31,7 +32,7 @@ RESULT: Final = "result"
 _FIRST_CODE: Final = ord("0")
 
 
-class DetailedArguments(dict[str, Any]):
+class DetailedArguments(WrittenArguments):
     """Arguments as JSON values, together with the header for the objects that they stand for."""
 
     def __init__(self, written: Mapping[str, Any], originals: dict[str, Any]) -> None:
