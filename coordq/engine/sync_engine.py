@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, Protocol
 
 import redis
@@ -75,9 +75,10 @@ class BlockingConnection(ServerConnection, Protocol):
         """Sets the socket timeout for later calls of `send` and `receive`."""
 
 
-@contextmanager
-def _wait_for_turn(callers: list[threading.Lock], deadline: Deadline) -> Iterator[None]:
-    """Blocks until fewer than CALLS_MAX earlier calls are in progress.
+def _in_turn[*A, R](
+    callers: list[threading.Lock], deadline: Deadline, work: Callable[[*A], R], *args: *A
+) -> R:
+    """Calls `work` as soon as fewer than CALLS_MAX earlier calls are in progress.
 
     Raises ConnectionLost if the wait times out.
 
@@ -96,7 +97,7 @@ def _wait_for_turn(callers: list[threading.Lock], deadline: Deadline) -> Iterato
             was_open = gate.acquire(timeout=deadline.limit(REPLY_TIMEOUT_S))
             if not was_open or deadline.left_s <= 0:
                 raise ConnectionLost("earlier calls are still waiting for it")
-        yield
+        return work(*args)
     finally:
         callers.remove(gate)
         for admitted_gate in callers[:CALLS_MAX]:
@@ -112,7 +113,7 @@ class _ProcessPool:
         self.idle: defaultdict[int, deque[BlockingConnection]] = defaultdict(deque)
         """The idle connections of each shard."""
         self.callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
-        """Each shard's running and waiting callers, in arrival order. See `_wait_for_turn`."""
+        """Each shard's running and waiting callers, in arrival order. See `_in_turn`."""
         self.refused_until: dict[int, float] = {}
         """The monotonic time until which each shard is assumed to be at `maxclients`."""
         self.batches: list[threading.Lock] = []
@@ -145,8 +146,7 @@ class Engine(AbstractEngine):
         batches = self.pool.get().batches
         if len(batches) >= BATCHES_MAX:
             return [self.run(call) for call in calls]
-        with _wait_for_turn(batches, NO_DEADLINE):
-            return self._run_pipelined(calls)
+        return _in_turn(batches, NO_DEADLINE, self._run_pipelined, calls)
 
     def _run_pipelined[T](self, calls: Iterable[Call[T]]) -> list[T]:
         results: list[T] = []
@@ -325,8 +325,8 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
     def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         if block_s or self._engine.durability.may_overtake(operation, self.shard):
             return super()._round_trip(packed, operation, block_s)
-        with _wait_for_turn(self._engine.pool.get().callers[self.shard], self._deadline):
-            return super()._round_trip(packed, operation, block_s)
+        callers = self._engine.pool.get().callers[self.shard]
+        return _in_turn(callers, self._deadline, super()._round_trip, packed, operation)
 
     def send_ahead(self, call: Call[Any]) -> BlockingConnection | None:
         """Sends a call, and returns the connection on which its reply will arrive.

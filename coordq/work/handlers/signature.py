@@ -35,7 +35,7 @@ from coordq.work.handlers.injection import (
 from coordq.work.tasks.arguments import BaseHandle
 from coordq.work.values.argument_errors import explain_problems, invalid_argument, no_such_parameter
 from coordq.work.values.model_values import ModelConverter, has_model_type
-from coordq.work.values.payload import WrittenArguments
+from coordq.work.values.payload import WrittenArguments, is_plain_json
 from coordq.work.values.round_trip import ValueChanged
 from coordq.work.values.secret_arguments import names_in_schema, secret_fields
 from coordq.work.values.text_values import (
@@ -421,8 +421,10 @@ class Signature:
                     originals[name] = named[name]
                     named[name] = converter.write(named[name])
             values = codec.from_python(named) if codec.simple else named
-            for name, value in values.items():
-                self._check(name, value, exact=codec.simple)
+            # One check of all values is cheaper than one for each, but cannot name a culprit.
+            if not (codec.simple and is_plain_json([*values.values()])):
+                for name, value in values.items():
+                    self._check(name, value, exact=codec.simple)
             written = codec.to_jsonable(values)
             if originals:
                 return DetailedArguments(written, originals)
