@@ -1,7 +1,8 @@
 """The template from which isolated tasks are forked if the worker has no `--preload`.
 
-This template has imported coordq, but not the application. Each fork imports the application
-itself, so it starts as in a new interpreter. The template's main function is in `isolated_main.py`.
+This template has imported coordq and perhaps pydantic, but not the application. Each fork imports
+the application itself, so it starts as in a new interpreter. The template's main function is in
+`isolated_main.py`.
 """
 
 from __future__ import annotations
@@ -43,10 +44,11 @@ class _LibraryTemplate:
 
     def __init__(self) -> None:
         self.environment = settings.variables()
+        libraries = {"pydantic"} & sys.modules.keys()  # Load it only if the application uses it.
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self.process = subprocess.Popen(
-                (sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT),
+                (sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT, *libraries),
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 start_new_session=True,

@@ -8,7 +8,6 @@ It is started as `python -m <this module> <worker> <socket fd> <requests fd>`.
 
 from __future__ import annotations
 
-import atexit
 import gc
 import logging
 import os
@@ -27,7 +26,11 @@ from coordq.work.process import logs
 from coordq.work.worker import ipc
 from coordq.work.worker.child import main as child_main
 from coordq.work.worker.child.containment import forks, isolated_main
-from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.child.containment.process_exit import (
+    exit_now,
+    force_exit_later,
+    run_exit_handlers,
+)
 from coordq.work.worker.child.startup.application import LoadedApplication, load_agents
 from coordq.work.worker.child.startup.builtin_tasks import builtin
 from coordq.work.worker.child_start import ChildStart, set_up_process
@@ -133,8 +136,7 @@ def _exit(code: int, inherited: InheritedState) -> NoReturn:
     Skips the interpreter's final freeing of all objects. Freeing writes to them, so the kernel
     would have to copy the memory that this fork shares with the process that it was forked from.
     """
-    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
-    atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
+    run_exit_handlers()
     inherited.flush_files()
     exit_now(code)
 

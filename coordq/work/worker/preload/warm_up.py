@@ -49,3 +49,15 @@ def load_lazy_modules(more_modules: Sequence[str] = ()) -> None:
             import_module(module)
     for name in SCRIPTS:
         scripts.load(name)
+
+
+def load_pydantic() -> None:
+    """Does the work that the application's first pydantic model would do in each fork."""
+    from importlib.metadata import entry_points
+
+    from pydantic import BaseModel, Field, TypeAdapter  # noqa: F401 - each import loads modules
+
+    # The first schema searches all installed packages for plugins, and imports them. A plugin may
+    # start threads or depend on the application, so only an empty search is done for all forks.
+    if not entry_points(group="pydantic"):
+        TypeAdapter(int)

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -460,3 +461,41 @@ def test_sigterm_while_python_starts_uses_no_attempt(
 
     assert handle.result(60) == "connection"
     assert not (tmp_path / "sitecustomize.py").exists()
+
+
+EXITING = """
+import atexit, ctypes, sys
+from pathlib import Path
+from coordq import Agent
+
+agent = Agent("exiting")
+HAD_PYDANTIC = "pydantic.main" in sys.modules
+
+
+@agent.task(isolation="process")
+def leaves_files_open(folder: str) -> bool:
+    def note_modules():
+        import logging as late
+        Path(folder, "atexit").write_text(str(late is logging))
+
+    import logging
+    atexit.register(note_modules)
+    libc = ctypes.CDLL(None)
+    libc.fopen.restype = ctypes.c_void_p
+    libc.fputs(b"from C", ctypes.c_void_p(libc.fopen(f"{folder}/c".encode(), b"w")))
+    return HAD_PYDANTIC
+"""
+
+
+def test_the_process_exits_like_an_interpreter_and_has_the_workers_pydantic(tmp_path: Path) -> None:
+    """It does not free coordq's modules, but exit functions run, and C's buffers are flushed."""
+    import_module("pydantic")
+    (tmp_path / "exiting.py").write_text(EXITING)
+    (agent,) = load([str(tmp_path / "exiting.py")])
+    folder = tmp_path / "files"
+    folder.mkdir()
+
+    end = outcome_of(agent, claim_of("leaves_files_open", folder=str(folder)))
+
+    assert (end.kind, end.body) == ("succeeded", b"true")
+    assert [(folder / name).read_text() for name in ("c", "atexit")] == ["from C", "True"]

@@ -39,13 +39,17 @@ from coordq.work.worker.child.backend.redis_waits import CHECK_S, RedisWaits
 from coordq.work.worker.child.containment import forks
 from coordq.work.worker.child.containment.event_loop import run_until_done
 from coordq.work.worker.child.containment.isolated_process import LENGTH, frame
-from coordq.work.worker.child.containment.process_exit import exit_now, flush_output
+from coordq.work.worker.child.containment.process_exit import (
+    exit_now,
+    flush_output,
+    run_exit_handlers,
+)
 from coordq.work.worker.child.containment.thread_pool import ThreadPool
 from coordq.work.worker.child.containment.working_directory import working_directory
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.startup.loader import load
 from coordq.work.worker.preload.fork_server import ForkServer, blocking_socket
-from coordq.work.worker.preload.warm_up import load_lazy_modules
+from coordq.work.worker.preload.warm_up import load_lazy_modules, load_pydantic
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -56,6 +60,7 @@ THREADS: Final = 4
 INTERRUPT_AFTER_S: Final = 0.5
 """How long a sync handler has to notice a stop, before CancelledError is raised in it."""
 POLL_S: Final = 0.01
+_NEEDED_AT_EXIT: Final = frozenset({"sys", "builtins", "__main__"})
 
 
 class _ParentPipe:
@@ -271,11 +276,22 @@ def main() -> None:
     """Serves as the template of `library_template.py`. Each fork runs one task."""
     exit_deadline.set_alarm_on_parent_exit()
     load_lazy_modules()
+    if "pydantic" in sys.argv[3:]:
+        load_pydantic()
+    shared: dict[str, Any] = {
+        name: sys.modules[name] for name in sys.modules.keys() - _NEEDED_AT_EXIT
+    }
+    shared[""] = shared  # A frozen cycle is never collected, so this keeps the modules alive.
     gc.freeze()  # A collection in a fork would make the kernel copy the shared memory.
     request = ForkServer(socket.socket(fileno=int(sys.argv[1]))).serve()
     if request is not None:
         request.begin()
         run_job(blocking_socket(request.descriptors[0]))
+        run_exit_handlers()
+        # Python's exit frees all of `sys.modules`, which would copy the shared memory too. Leave it
+        # only the application's modules. `os._exit` would skip those, and lose C's buffered output.
+        for name in shared:
+            sys.modules.pop(name, None)
 
 
 def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:

@@ -56,6 +56,12 @@ def exit_now(code: int) -> NoReturn:
         os._exit(code)
 
 
+def run_exit_handlers() -> None:
+    """Does what Python does first at its exit: waits for threads, and runs `atexit` functions."""
+    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
+    atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
+
+
 def force_exit_later(code: int) -> None:
     """Exits with `code` after a few seconds, unless Python has ended normally by then."""
     # The lock makes the exit functions run only once: in Python's normal exit, or in `force`.
