@@ -73,7 +73,7 @@ def test_the_chart_and_the_table_of_peers_are_from_the_same_run() -> None:
     in_chart = set(re.findall(r"<!-- ([\d,.]+) -->", chart))
 
     assert in_chart
-    assert in_chart <= set(re.findall(r"\| ([\d,.]+) ", table))
+    assert in_chart <= set(re.findall(r"\| +([\d,.]+) ", table))
 
 
 def test_the_readme_is_short() -> None:

@@ -25,7 +25,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from benchmarks.comparisons import durable_applications as applications
-from benchmarks.comparisons.compare_peers import CACHE, install, print_medians
+from benchmarks.comparisons.compare_peers import CACHE, install, print_figures
 from benchmarks.processes import ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import describe_machine
@@ -224,5 +224,5 @@ def main() -> int:
     for engine in [*homes] * options.rounds:
         with engine.store() as store:
             rounds[engine.title].append(measure(engine, homes[engine], store.url, options.scale))
-    print_medians(rounds)
+    print_figures(rounds)
     return 0

@@ -61,7 +61,7 @@ def _draw_panel(axes: Axes, panel: Panel, values: Mapping[str, float]) -> None:
     """Draws a bar for each queue, with the best one at the top."""
     queues = sorted(values, key=values.__getitem__, reverse=panel.better == "higher")
     lengths = [values[queue] for queue in queues]
-    colors = [COORDQ_BAR if queue == "coordq" else PEER_BAR for queue in queues]
+    colors = [COORDQ_BAR if queue.startswith("coordq") else PEER_BAR for queue in queues]
     bars = axes.barh(queues, lengths, color=colors, height=0.7)
     axes.bar_label(bars, labels=[format_value(length) for length in lengths], padding=4)
 
