@@ -75,6 +75,7 @@ task's next state.
 --- @import set_filled_limits from limits/lib/set_filled_limits
 --- @import limits/lib/shared_limits as shared
 --- @import limits/lib/step_limits as steps
+--- @import limits/lib/woken_tasks as woken
 --- @import tasks/lib/clean_up_run as clean_up_run
 --- @import add_unreadable_dead_letter, end_if_cancelled, end_task from tasks/lib/finalize_task
 --- @import flush_changes, propagate_completions, reason_json from tasks/lib/finalize_task
@@ -97,6 +98,8 @@ task's next state.
 --- @import tasks/lib/unread_signals as unread_signals
 
 local plain_statuses = finish_plain(ARGV, ARG_INDEX.outcomes, ARG.release)
+-- The tasks that waited for released permits need the general path.
+local is_plain_so_far = plain_statuses and not is_loaded(limits)
 
 local function end_plain_call(claim_reply)
   write_counters()
@@ -108,12 +111,12 @@ end
 local want = tonumber(ARG.want)
 local plain_want = want + ARG.prefetch
 local is_claiming = plain_want > 0
-if plain_statuses and not is_claiming then
+if is_plain_so_far and not is_claiming then
   -- The caller wants no new tasks, so the reply's claim fields are placeholders.
   return end_plain_call({ {}, -1, 0, -1, -1 })
 end
 
-if plain_statuses then
+if is_plain_so_far then
   local claim_request = {
     claimant = ARG.claimant,
     nonce = ARG.nonce,
@@ -349,6 +352,7 @@ local function commit(task, kind, delay_ms, body)
   task_runs.note_run(task, ARG.release, units)
   local is_rate_limited = kind == OUTCOME.RATE_LIMITED
   if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) then
+    limits.begin_batch()
     limits.end_claim(task, kind, units and task.spent_tokens)
   end
   if kind == OUTCOME.SET_LIMITS then
@@ -441,6 +445,7 @@ end
 -- Store the outcomes before claiming, so that the claim sees the tasks that they made ready.
 local statuses = plain_statuses or commit_all()
 write_records()
+if is_loaded(limits) then limits.end_batch() end
 propagate_completions()
 
 local granted = is_claiming and find_previous_grant(ARG.claimant, ARG.nonce)
@@ -458,6 +463,7 @@ elseif not granted then
   granted = {}
   more = math.min(1, plain_want) -- The tasks that could not be prefetched may be ready.
 end
+if is_loaded(woken) then woken.announce() end
 flush_changes()
 local next_due_ms, permit_requests = next_call_hints(next_due, want == 0 or #granted > 0)
 local routes = is_claiming and (tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0) or -1

@@ -15,7 +15,7 @@ local function append_places(limiter, ids)
   local score = math.max(last_score, now_us)
   local members = {}
   for i, id in ipairs(ids) do
-    members[2 * i - 1], members[2 * i] = string.format('%.0f', score + i), id
+    members[2 * i - 1], members[2 * i] = string.format('%d', score + i), id
   end
   add_places(key, unpack(members))
   return redis.call('ZCARD', key) - #ids

@@ -9,7 +9,7 @@ limits/lib/comparable_rank: ranks tasks from different queues that wait for the 
 local function comparable_rank(entry, list, is_strict)
   local STRICT = 2 ^ 45 -- the distance between priorities, see ready_rank of tasks/lib/ready_lists
   local score = tonumber(ready_rank(entry, list, is_strict)) - (is_strict and 2 * STRICT or 0)
-  return string.format('%.0f', score)
+  return string.format('%d', score)
 end
 
 return { comparable_rank = comparable_rank }

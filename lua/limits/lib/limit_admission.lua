@@ -43,6 +43,7 @@ local admitted = {}
 local cancelled_ids = {} -- the tasks that a policy has cancelled in this call
 local has_steps = {} -- the limiters for which steps wait
 local charged = {} -- the limiters that this call has charged
+local active_by_limiters = {} -- caches the results of active_limiters
 
 local has_shared = false
 
@@ -53,6 +54,21 @@ local function own_limit(task, limiter)
   if not limit or not limit.is_shared then return not task.is_remote and limit end
   has_shared = true
   return not limit.is_remote and limit
+end
+
+-- Returns the limiters of a task that have a limit or are closed.
+local function active_limiters(task)
+  local all = limits.limiters_of(task)
+  local active = active_by_limiters[all]
+  if not active then
+    active = {}
+    for _, limiter in ipairs(all) do
+      local limit = limits.get(limiter)
+      if limit or limits.closed_until(limiter) then active[#active + 1] = limiter end
+    end
+    active_by_limiters[all] = active
+  end
+  return active
 end
 
 -- Returns the time at which to retry if the rate or the quota rejects a task, and otherwise nil.
@@ -106,7 +122,7 @@ end
 -- taken.
 function admission.find_refusal(task)
   local has_passed_before = has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS)
-  for _, limiter in ipairs(limits.limiters_of(task)) do
+  for _, limiter in ipairs(active_limiters(task)) do
     local limit = own_limit(task, limiter)
     if refused_until[limiter] and not has_passed_before then
       return limiter, limit, refused_until[limiter]
@@ -129,7 +145,7 @@ function admission.charge(task)
   local needs_permits = not has_flag(task, FLAG.HOLDS_PERMITS)
   local must_pay = needs_permits and not has_flag(task, FLAG.PAID_LIMITS)
   local holds, has_paid = false, false
-  for _, limiter in ipairs(limits.limiters_of(task)) do
+  for _, limiter in ipairs(active_limiters(task)) do
     local limit = own_limit(task, limiter)
     if limit then
       spend_checks(charged[limiter] and 1 or 2)
@@ -137,7 +153,7 @@ function admission.charge(task)
       if needs_permits and limit.concurrency > 0 then
         local created_ms = tonumber(string.sub(task.id, 1, LENGTH.TIME), 32) or 0
         local permits_key = KEYS[1] .. 'permits:' .. limiter
-        redis.call('ZADD', permits_key, string.format('%.0f', created_ms), task.id)
+        redis.call('ZADD', permits_key, string.format('%d', created_ms), task.id)
         holds = true
       end
       if limit.concurrency == 1 then add_flag(task, FLAG.EXCLUSIVE) end

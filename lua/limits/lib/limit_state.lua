@@ -52,13 +52,13 @@ coordq/work/limits/model.py builds and parses limit definitions by position, and
 --- @import limits/lib/quota as quota
 --- @import limits/lib/shared_limits as shared
 --- @import limits/lib/step_limits as steps
+--- @import limits/lib/woken_tasks as woken
 --- @import send_to_shard from shards/lib/outbox
---- @import apply_declaration, encode_ms, ready_list_of from tasks/lib/make_ready
---- @import push_ready from tasks/lib/push_ready
+--- @import encode_ms, ready_list_of from tasks/lib/make_ready
 --- @import change_counter, get_queue_settings from tasks/lib/queue
---- @import add_markers, ready_ms_of, wake_workers from tasks/lib/ready_lists
+--- @import add_markers, wake_workers from tasks/lib/ready_lists
 --- @import add_flag, has_ended, has_flag, load_record, option, remove_flag from tasks/lib/record
---- @import save_record from tasks/lib/record
+--- @import parse_record, save_record from tasks/lib/record
 
 local DAY_MS = 86400000
 local WAKE_MAX = 20
@@ -66,14 +66,19 @@ local LATE_MS = 1000
 local STARTS_SHOWN = 1000
 local FOREVER = 2 ^ 53
 local IMPLICIT_NAMES = ' queue task tenant once ~asking '
-local definitions = {}
+local definitions, limits_by_text = {}, {}
+local limiters_by_spec = {}
+local has_no_steps = {} -- the limiters for which no step holds a permit or waits
 local pauses = {}
 local any_pause
+-- The limiters whose permits or places were given up, until write_releases handles them.
+local releases, releases_by_limiter = {}, {}
+local needs_timekeeper = false -- whether some worker must learn of a timer that this call has set
+local is_in_batch = false -- see limits.begin_batch
 local limits = { FOREVER = FOREVER, WAKE_MAX = WAKE_MAX, LATE_MS = LATE_MS }
 limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 
--- Returns the names of all limiters that a task counts against, whether a limit is set or not.
-function limits.limiters_of(task)
+local function find_limiters(task)
   local names = { 'queue:' .. task.queue, 'task:' .. task.name }
   local tenant = option(task, OPTION.TENANT)
   -- A claim by the ID cannot fetch a permit from another shard.
@@ -85,6 +90,14 @@ function limits.limiters_of(task)
     names[#names + 1] = name
   end
   return names
+end
+
+-- Returns the names of all limiters that a task counts against, whether a limit is set or not.
+-- Tasks with equal options share the table, so do not change it.
+function limits.limiters_of(task)
+  local spec = task.queue .. ' ' .. task.name .. task.options
+  limiters_by_spec[spec] = limiters_by_spec[spec] or find_limiters(task)
+  return limiters_by_spec[spec]
 end
 
 local function read_limit(text)
@@ -128,7 +141,8 @@ function limits.get(limiter)
   if limit == nil then
     local own_definition, general_definition = read_definitions(limiter)
     local text = own_definition or general_definition
-    limit = text and read_limit(text) or false
+    limit = text and (limits_by_text[text] or read_limit(text)) or false
+    if limit then limits_by_text[text] = limit end
     definitions[limiter] = limit
   end
   return limit
@@ -163,11 +177,27 @@ function limits.closed_until(limiter)
   return is_unset(limiter) and FOREVER or limits.paused_until(limiter)
 end
 
+-- Returns false if no step holds a permit of a limiter or waits for it, as is usual.
+local function may_have_steps(limiter)
+  if has_no_steps[limiter] == nil then
+    local permits_key, queue_key = key('step-permits:', limiter), key('step-queue:', limiter)
+    has_no_steps[limiter] = redis.call('EXISTS', permits_key, queue_key) == 0
+  end
+  return not has_no_steps[limiter]
+end
+
+-- Must be called when a step takes a permit of a limiter, or begins to wait for it.
+function limits.note_step(limiter)
+  has_no_steps[limiter] = false
+end
+
 -- Returns how many of a limiter's permits are taken. The optional `task` is the task asking for a
 -- permit, and is passed so that it does not wait for its own unique key.
 function limits.count_held(limiter, task)
   local held = read_or_nil('ZCARD', key('permits:', limiter)) or 0
-  held = held + (read_or_nil('SCARD', key('step-permits:', limiter)) or 0)
+  if may_have_steps(limiter) then
+    held = held + (read_or_nil('SCARD', key('step-permits:', limiter)) or 0)
+  end
   local digest = held == 0 and string.match(limiter, '^once:(.*)')
   if not digest then return held end
   -- A "once:" limiter makes tasks wait for an earlier task with the same unique key. That task
@@ -235,7 +265,16 @@ end
 function limits.wake_at(limiter, at_ms)
   if at_ms >= FOREVER then return end
   local timer = DUE.LIMIT_ROOM .. limiter
-  redis.call('ZADD', KEYS[1] .. 'due', 'LT', string.format('%.0f', at_ms), timer)
+  local is_new = redis.call(
+    'ZADD',
+    KEYS[1] .. 'due',
+    'LT',
+    'CH',
+    string.format('%d', math.ceil(at_ms)),
+    timer
+  ) == 1
+  -- A busy limiter asks for a late check in every call. Workers already know of the earlier one.
+  if is_new or at_ms < now + LATE_MS then needs_timekeeper = true end
   limits.next_wake_ms = math.min(limits.next_wake_ms or at_ms, at_ms)
 end
 
@@ -246,6 +285,7 @@ end
 -- Returns the sort score (rank) of the first step that waits for a limiter, or nil if no step
 -- waits. Lower ranks go first.
 function limits.first_step_rank(limiter)
+  if not may_have_steps(limiter) then return nil end
   local _, rank = first_with_rank(key('step-queue:', limiter))
   return rank
 end
@@ -323,7 +363,7 @@ end
 -- Removes a task from the waiting sets of its limiters, for example when it starts or ends.
 function limits.remove_waiting(task)
   local plain, stamped = limits.entries_of(task)
-  local limiters = limits.limiters_of(task)
+  local limiters = find_limiters(task)
   if not limits.is_shard_0 then limiters[#limiters + 1] = '~asking' end
   for _, limiter in ipairs(limiters) do
     if (read_or_nil('ZREM', key('limit-waiting:', limiter), plain, stamped) or 0) > 0 then
@@ -441,53 +481,49 @@ function limits.describe(limiter)
   }
 end
 
-local function older(entry, other)
-  local moment = ready_ms_of(entry)
-  local others = ready_ms_of(other)
-  return moment < others or moment == others and entry < other
+local function write_woken()
+  if is_in_batch then return end
+  woken.write()
+  woken.announce()
 end
 
--- Returns a task to its ready list after it has waited for a limit. The task goes near the head,
--- behind older tasks only, so that waiting does not cost it its place.
+-- Returns a task to its ready list after it has waited for a limit.
 function limits.push_by_age(task, entry)
-  local AHEAD_MAX = 100
-  apply_declaration(task, true)
-  local list = ready_list_of(task)
-  local key_of_list = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
-  local head = redis.call('LINDEX', key_of_list, 0)
-  if not head or older(entry, head) then return push_ready(task.queue, list, { entry }, true) end
-  local first = redis.call('LRANGE', key_of_list, 0, AHEAD_MAX)
-  spend_work(WORK.PER_TRANSITION * #first / 50)
-  wake_workers(task.queue, list, 1)
-  for _, other in ipairs(first) do
-    if older(entry, other) then
-      return redis.call('LINSERT', key_of_list, 'BEFORE', other, entry)
-    end
-  end
-  redis.call('LINSERT', key_of_list, 'AFTER', first[#first], entry)
+  woken.add(task, entry)
+  write_woken()
 end
 
 -- Moves up to `amount` of a limiter's waiting tasks back to their ready lists. Returns how many
 -- entries it removed, and how many tasks it moved. Entries of tasks that are no longer ready are
 -- dropped.
 function limits.move_back(limiter, amount)
-  local popped = read_or_nil('ZPOPMIN', key('limit-waiting:', limiter), amount) or {}
+  local waiting_key = key('limit-waiting:', limiter)
+  local last = string.format('%d', amount - 1)
+  -- ZPOPMIN would also return the scores, which are slow to format.
+  local entries = amount > 0 and read_or_nil('ZRANGE', waiting_key, '0', last) or {}
+  if #entries == 0 then return 0, 0 end
+  redis.call('ZREMRANGEBYRANK', waiting_key, '0', last)
+  local keys = {}
+  for i, entry in ipairs(entries) do
+    keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, LENGTH.ID)
+  end
   local moved = 0
   -- If steps or other shards compete for this limiter, reserve capacity for the woken tasks. The
   -- competitors could otherwise use up the capacity before a worker claims the tasks.
   local keeps_places = (limits.get(limiter) or {}).is_shared or limits.first_step_rank(limiter)
-  -- Go in reverse, so that each task can be pushed straight to the head of its list.
-  for i = #popped - 1, 1, -2 do
-    local task = load_record(string.sub(popped[i], 1, LENGTH.ID))
+  for i, text in ipairs(redis.call('MGET', unpack(keys))) do
+    local task = text and parse_record(text)
     if task and task.state == STATE.READY then
-      limits.push_by_age(task, popped[i])
+      task.id = string.sub(entries[i], 1, LENGTH.ID)
+      woken.add(task, entries[i])
       change_counter(task.queue, 'invited', 1)
       if keeps_places then shared.invite(limiter, task.id) end
       moved = moved + 1
     end
   end
-  spend_work(WORK.PER_TRANSITION * #popped / 2)
-  return #popped / 2, moved
+  write_woken()
+  spend_work(WORK.PER_TRANSITION * #entries)
+  return #entries, moved
 end
 
 -- Wakes the waiting steps that a limiter has room for. Returns true if a step is ahead of all
@@ -514,7 +550,7 @@ function limits.wake(limiter)
   if limiter == '~asking' or (limits.get(limiter) or {}).is_shared then
     return shared.wake(limiter)
   end
-  local best = read_or_nil('ZRANGE', key('limit-waiting:', limiter), 0, 0)
+  local best = read_or_nil('ZRANGE', key('limit-waiting:', limiter), '0', '0')
   if not best or not best[1] then return end
   local first = load_record(string.sub(best[1], 1, LENGTH.ID))
   local room, later = limits.free_places(limiter, first)
@@ -611,6 +647,51 @@ function limits.charge_run(task, fence, total)
   set_budget_field(task, 'reserved', math.max(0, reserved - units))
 end
 
+local function release_of(limiter)
+  local release = releases_by_limiter[limiter]
+  if not release then
+    release = { limiter = limiter, holders = {}, wakes = 0 }
+    releases_by_limiter[limiter] = release
+    releases[#releases + 1] = release
+  end
+  return release
+end
+
+-- Removes the released permits, and wakes the tasks and steps that wait for them.
+local function write_releases()
+  local pending = releases
+  releases = {}
+  releases_by_limiter = {}
+  for _, release in ipairs(pending) do
+    local permits_key = key('permits:', release.limiter)
+    local freed = #release.holders > 0 and read_or_nil('ZREM', permits_key, unpack(release.holders))
+    release.wakes = math.max(release.wakes, math.ceil((freed or 0) / WAKE_MAX))
+  end
+  for _, release in ipairs(pending) do
+    for _ = 1, release.wakes do
+      limits.wake(release.limiter)
+    end
+  end
+end
+
+-- Lets a script that ends many runs handle each limiter once. Released permits stay taken until
+-- limits.end_batch. The script must then claim, and finally call woken.announce.
+function limits.begin_batch()
+  is_in_batch = true
+end
+
+function limits.end_batch()
+  write_releases()
+  is_in_batch = false
+  if is_loaded(woken) then woken.write() end
+end
+
+-- Wakes the next task of an ordered limiter, after a task has given up its place.
+function limits.release_place(limiter)
+  release_of(limiter).wakes = 1
+  if not is_in_batch then write_releases() end
+end
+
 -- Releases the permits of a claim that has ended. With `keep_paid`, the task's next run is not
 -- charged to its rates and quotas again.
 function limits.release(task, keep_paid)
@@ -627,10 +708,13 @@ function limits.release(task, keep_paid)
   if not limits.is_shard_0 then
     send_to_shard(0, 'release', task.id, string.format('%.0f', now_us))
   end
-  redis.call('ZREM', KEYS[1] .. 'due', DUE.KEPT_PERMITS .. task.id)
+  local is_first_run = task.state == STATE.RUNNING and task.version == 2
+  if not is_first_run then redis.call('ZREM', KEYS[1] .. 'due', DUE.KEPT_PERMITS .. task.id) end
   for _, limiter in ipairs(limits.limiters_of(task)) do
-    if read_or_nil('ZREM', key('permits:', limiter), task.id) == 1 then limits.wake(limiter) end
+    local holders = release_of(limiter).holders
+    holders[#holders + 1] = task.id
   end
+  if not is_in_batch then write_releases() end
 end
 
 -- Lets a ready task keep the permits of its last run, and sets a timer that releases them after a
@@ -684,7 +768,7 @@ function limits.next_due(next_due, busy)
   local next_wake_ms = limits.next_wake_ms
   local first_waiting = limits.first_waiting
   if not next_wake_ms then return next_due end
-  if busy and first_waiting then
+  if busy and first_waiting and needs_timekeeper then
     wake_workers(first_waiting.queue, ready_list_of(first_waiting), 1)
   end
   return math.min(next_wake_ms, next_due or next_wake_ms)

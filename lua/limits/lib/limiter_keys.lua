@@ -16,7 +16,7 @@ end
 -- Returns the first member of a ZSET of waiting tasks or steps, and that member's score. Returns
 -- nil if the ZSET is empty.
 local function first_with_rank(zset_key)
-  local member, rank = unpack(read_or_nil('ZRANGE', zset_key, 0, 0, 'WITHSCORES') or {})
+  local member, rank = unpack(read_or_nil('ZRANGE', zset_key, '0', '0', 'WITHSCORES') or {})
   return member, rank and tonumber(rank)
 end
 

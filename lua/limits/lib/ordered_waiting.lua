@@ -19,7 +19,7 @@ the order again, for tasks that reached a ready list in other ways.
 local order = {}
 
 local function first_id(limiter)
-  return (read_or_nil('ZRANGE', key('limit-order:', limiter), 0, 0) or {})[1]
+  return (read_or_nil('ZRANGE', key('limit-order:', limiter), '0', '0') or {})[1]
 end
 
 -- Returns the task whose turn it is under an ordered limiter, or nil. If that task is in
@@ -134,7 +134,7 @@ function order.leave(task)
       if read_or_nil('ZREM', key('limit-waiting:', limiter), task.id) == 1 then
         limits.clean_up_if_empty(limiter)
       end
-      limits.wake(limiter)
+      limits.release_place(limiter)
     end
   end
 end

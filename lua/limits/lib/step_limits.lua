@@ -132,6 +132,7 @@ local function enter_queue(ticket, step, need)
   step.entries[need.limiter] = format_entry(ticket, need)
   redis.call('ZADD', key('step-queue:', need.limiter), need.rank, step.entries[need.limiter])
   redis.call('SADD', KEYS[1] .. 'limits-with-waiting', need.limiter)
+  limits.note_step(need.limiter)
 end
 
 -- Removes a step from all its limiters' queues, and returns its former queue entries. The caller
@@ -309,6 +310,7 @@ local function grant(request)
     if need.units then quota.take(need.limiter, limit, need.units) end
     if limit.concurrency > 0 and need.needs_permit then
       redis.call('SADD', key('step-permits:', need.limiter), request.permit)
+      limits.note_step(need.limiter)
       permit.is_counted = true
     end
   end

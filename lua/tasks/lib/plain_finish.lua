@@ -2,7 +2,8 @@
 tasks/lib/plain_finish: stores the results of plain tasks that succeeded in their first run.
 
 This is the fast path of tasks/finish. A *plain* task uses no limit, tenant, flow,
-timer or step; see "Plain tasks" in lua/README.md.
+timer or step; see "Plain tasks" in lua/README.md. A task that differs only in its limits
+qualifies too. The caller must then end the batch of limits/lib/limit_state.
 
 The record of such a task begins with "r2 <fence>"; see tasks/lib/record. "r" means running. The
 digit is the record's version: 1 when enqueued, 2 when claimed, and 3 when finished.
@@ -14,6 +15,8 @@ that the head is parsed only once.
 --- @import now, now_text from lib/clock
 --- @import add_event from lib/event
 --- @import add_to_history, count_attempts from history/lib/writer
+--- @import limits/lib/limit_state as limits
+--- @import limits/lib/ordered_waiting as order
 --- @import keep_results from tasks/lib/keep_results
 --- @import mark_gone from tasks/lib/mark_gone
 --- @import read_plain_spec from tasks/lib/plain_spec
@@ -49,12 +52,21 @@ end
 -- Returns nil unless the task is in its first run and qualifies for the fast path.
 local function read_plain_group(text, head_start, release, has_room)
   -- This pattern matches a record from after its fencing token up to the "{" of its arguments. It
-  -- requires attempt 1, 0 crashes and no flags ("-"). It captures the whole match, the start time,
-  -- the worker, the reply list and the spec line.
-  local HEAD = '^( 1 0 (%d+) ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)'
-  local head, since, worker, reply_to, spec = string.match(text, HEAD, head_start)
+  -- requires attempt 1 and 0 crashes. It captures the whole match, the start time, the worker, the
+  -- reply list, the flags and the spec line.
+  local HEAD = '^( 1 0 (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)\n([^\n]+)\n{)'
+  local OTHER_FLAG = '[^'
+    .. FLAG.HOLDS_PERMITS
+    .. FLAG.EXCLUSIVE
+    .. FLAG.PAID_LIMITS
+    .. FLAG.HAS_PLACE
+    .. ']'
+  local head, since, worker, reply_to, flags, spec = string.match(text, HEAD, head_start)
   if not head then return nil end
-  local queue, name, options = read_plain_spec(spec)
+  local has_limits = flags ~= FLAG.NONE
+  if has_limits and string.find(flags, OTHER_FLAG) then return nil end
+  local plain_spec = has_limits and string.gsub(spec, ' ' .. OPTION.LIMITS .. '=[^ ]*', '') or spec
+  local queue, name, options = read_plain_spec(plain_spec)
   if not queue then return nil end
 
   -- This is result_ttl_ms of tasks/lib/expiring_record, for a task without steps.
@@ -89,6 +101,8 @@ local function read_plain_group(text, head_start, release, has_room)
     keeps_values = has_room and not ttl_s,
     mark_gone = mark_short_lived,
     size = 0,
+    limit_flags = has_limits and flags,
+    options = has_limits and string.sub(spec, #queue + #name + 2),
     reply_to = reply_to,
     messages = reply_to ~= '-' and {},
     -- The following fields let the group be passed to add_event in place of a task.
@@ -127,6 +141,22 @@ local function group_plain_claims(members, texts, release, kept_bytes)
     head_ends[i] = fence_end + #group.head
   end
   return groups, head_ends
+end
+
+-- Frees a task's permits, and its place under an ordered limit.
+local function leave_limits(id, group)
+  local task = {
+    id = id,
+    state = STATE.RUNNING,
+    version = 2,
+    flags = group.limit_flags,
+    queue = group.queue,
+    name = group.name,
+    options = group.options,
+  }
+  limits.begin_batch()
+  limits.release(task)
+  if task.flags == FLAG.HAS_PLACE then order.leave(task) end
 end
 
 -- Does what is needed only once for a group, after its records are stored.
@@ -181,6 +211,7 @@ local function finish_plain(values, first, release)
       group.spare_results = group.spare_results or {}
       table.insert(group.spare_results, ids[i])
     end
+    if group.limit_flags then leave_limits(ids[i], group) end
     if group.mark_gone then group.mark_gone(ids[i], fence) end
     if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
     group.fence = fence

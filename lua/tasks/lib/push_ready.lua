@@ -16,8 +16,9 @@ local function register_route(queue, route)
   if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
 end
 
--- Adds entries to a ready list, updates the index and the routes, and wakes workers.
-local function push_ready(queue, list, entries, at_head)
+-- Adds entries to a ready list, and updates the index and the routes. Returns whether the list was
+-- empty. The caller must wake workers.
+local function add_entries(queue, list, entries, at_head)
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   local length = redis.call(at_head and 'LPUSH' or 'RPUSH', key, unpack(entries))
   local was_empty = length == #entries
@@ -31,12 +32,18 @@ local function push_ready(queue, list, entries, at_head)
       fairness.update_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
     end
   end
-  -- Appending one task to a non-empty list needs no wake-up. The wake-up for the earlier tasks is
-  -- still pending, or a worker has received it and is about to claim.
-  if at_head or was_empty or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
   if was_empty and string.find(route_of(list), '@', 1, true) then
     register_route(queue, route_of(list))
   end
+  return was_empty
 end
 
-return { register_route = register_route, push_ready = push_ready }
+-- Adds entries to a ready list, and wakes workers.
+local function push_ready(queue, list, entries, at_head)
+  local was_empty = add_entries(queue, list, entries, at_head)
+  -- Appending one task to a non-empty list needs no wake-up. The wake-up for the earlier tasks is
+  -- still pending, or a worker has received it and is about to claim.
+  if at_head or was_empty or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
+end
+
+return { add_entries = add_entries, register_route = register_route, push_ready = push_ready }
