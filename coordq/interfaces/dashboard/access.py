@@ -8,9 +8,10 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from starlette.requests import Request
-from starlette.responses import RedirectResponse
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from coordq.interfaces.dashboard.rendering import TEMPLATES
 from coordq.interfaces.http_server import error_response
 from coordq.interfaces.open_requests import OpenRequests
 from coordq.interfaces.policy.reporting import log_call
@@ -31,6 +32,13 @@ SECURITY_HEADERS: Final = {
     # Django 5.2's cache middleware ignores "no-store", but respects "private".
     "Cache-Control": "private, no-store",
 }
+_NOT_VALID: Final = (
+    "This token is not valid. The token of a printed link ends when the dashboard is restarted."
+)
+_TOO_RESTRICTED: Final = (
+    "This token is limited to a tenant or to some tasks, but the dashboard shows all tasks. "
+    "Use a token without such limits."
+)
 
 
 def is_from_own_page(request: Request) -> bool:
@@ -50,6 +58,19 @@ def is_from_own_page(request: Request) -> bool:
     origin = headers.get("origin", "")
     _, _, origin_host = origin.partition("://")
     return origin != "null" and origin_host in {"", headers.get("host")}
+
+
+def uses_tokens(request: Request) -> bool:
+    """Returns whether `coordq dashboard` serves a request, and not an application with logins."""
+    return "coordq.caller" in request.scope
+
+
+def refusal(request: Request, problem: str = "") -> Response:
+    """Returns the page for a visitor without access, which may ask for a token."""
+    prefix = request.scope.get("root_path", "")
+    page = TEMPLATES.get_template("refused.html")
+    text = page.render(prefix=prefix, by_token=uses_tokens(request), problem=problem)
+    return HTMLResponse(text, 403, SECURITY_HEADERS)
 
 
 class TokenLogin:
@@ -97,8 +118,15 @@ class TokenLogin:
 
         return bounded
 
-    async def _log_in(self, request: Request) -> RedirectResponse | None:
-        """Handles a posted login form or a link with a token. Returns None for other requests."""
+    async def _log_in(self, request: Request) -> Response | None:
+        """Handles signing in, by form or link, and signing out. Returns None for other requests."""
+        cookie_path = request.scope.get("root_path") or "/"
+        if request.method == "POST" and request.url.path.endswith("/sign-out"):
+            if not is_from_own_page(request):
+                return refusal(request)
+            signed_out = Response(None, 200, SECURITY_HEADERS | {"HX-Refresh": "true"})
+            signed_out.delete_cookie(self._cookie, cookie_path)
+            return signed_out
         if request.method == "POST" and not request.url.path.endswith("/actions"):
             body = (await request.body())[:LOGIN_BYTES_MAX]
             form = dict(parse_qsl(body.decode(errors="replace")))
@@ -109,6 +137,10 @@ class TokenLogin:
                 return None
         caller = self._callers.find(_digest(value))
         log_call(caller, "login", "ok" if caller else "invalid-token")
+        if caller is None:
+            return refusal(request, _NOT_VALID)
+        if caller.is_restricted:
+            return refusal(request, _TOO_RESTRICTED)
         url = request.url.remove_query_params("token")
         # Prevent an open redirect: browsers treat //name as another host.
         target = "/" + url.path.lstrip("/\\")
@@ -116,15 +148,9 @@ class TokenLogin:
             target += f"?{url.query}"
         response = RedirectResponse(target, 303, SECURITY_HEADERS)
         is_secure = "https" in {url.scheme, request.headers.get("x-forwarded-proto")}
-        if caller:  # An invalid token gets no cookie, so the redirect leads back to the login form.
-            response.set_cookie(
-                self._cookie,
-                value,
-                path=request.scope.get("root_path") or "/",
-                httponly=True,
-                samesite="lax",
-                secure=is_secure,
-            )
+        response.set_cookie(
+            self._cookie, value, path=cookie_path, httponly=True, samesite="lax", secure=is_secure
+        )
         return response
 
 

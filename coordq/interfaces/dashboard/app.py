@@ -23,11 +23,23 @@ from starlette.staticfiles import StaticFiles
 
 from coordq._sync.client import Client
 from coordq.engine.durability import skip_replica_wait
-from coordq.errors import CoordqError, InvalidInput, InvalidOption, NotFound, RedisUnreachable
-from coordq.interfaces.dashboard.access import SECURITY_HEADERS, is_from_own_page
+from coordq.errors import (
+    CoordqError,
+    InvalidInput,
+    InvalidOption,
+    NotFound,
+    OutcomeUnknown,
+    RedisUnreachable,
+)
+from coordq.interfaces.dashboard.access import (
+    SECURITY_HEADERS,
+    is_from_own_page,
+    refusal,
+    uses_tokens,
+)
 from coordq.interfaces.dashboard.cache import ReadCache
 from coordq.interfaces.dashboard.fields import FIELD_PREFIX
-from coordq.interfaces.dashboard.page import Page, Params, Question, Visit
+from coordq.interfaces.dashboard.page import UNKNOWN_OUTCOME, Page, Params, Question, Visit
 from coordq.interfaces.dashboard.pages import ACTIONS, NAVIGATION, PAGES
 from coordq.interfaces.dashboard.rendering import TEMPLATES, digest
 from coordq.interfaces.http_server import MAX_BODY_BYTES
@@ -129,9 +141,7 @@ class _Dashboard:
         """
         shown_version = request.headers.get("x-coordq-version")
         if (visit := await self._visit(request)) is None:
-            prefix = request.scope.get("root_path", "")
-            by_token = "coordq.caller" in request.scope
-            return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
+            return refusal(request)
         key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write, visit.can_approve)
         # The cached content is shared by all users.
         shared_visit = replace(visit, user="", listed_tasks=())
@@ -145,7 +155,7 @@ class _Dashboard:
         if is_whole:
             body = Markup(content.text) if content else None  # noqa: S704 - from our templates
             shown = {"page": page, "navigation": NAVIGATION, "content": content, "body": body}
-            text = _render("layout.html", visit=visit, **shown)
+            text = _render("layout.html", visit=visit, by_token=uses_tokens(request), **shown)
             return _html(text, content.status if content else 200)
         if content is None or content.status == _STATUS[RedisUnreachable]:
             state = "unreachable" if content else "slow"
@@ -213,6 +223,11 @@ def _act(visit: Visit) -> str:
             return _render_dialog(visit, params, action.ask(visit))
         try:
             outcome = action.run(visit)
+        except (RedisUnreachable, OutcomeUnknown) as error:
+            _log.warning(
+                "%r may or may not have done %s %.2000r: %r", visit.user, name, facts, error.message
+            )
+            return _render("feedback.html", problem=f"{UNKNOWN_OUTCOME} {error.message}")
         finally:
             visit.cache.clear()
     except CoordqError as error:

@@ -24,6 +24,7 @@ KEEP_S: Final = 1.5
 This is less than a browser tab's polling interval of two seconds, so each poll gets new data.
 """
 PAGE_SIZE: Final = 50
+UNKNOWN_OUTCOME: Final = "The outcome is unknown: this action may have been done, or still be done."
 
 Context = dict[str, Any]
 """The variables of a template."""

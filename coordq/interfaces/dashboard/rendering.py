@@ -20,7 +20,7 @@ from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.queries import describe_lags
-from coordq.interfaces.dashboard.fields import FIELD_PREFIX
+from coordq.interfaces.dashboard.fields import FIELD_PREFIX, ZONE_SUFFIX
 from coordq.interfaces.dashboard.page import PAGE_SIZE
 from coordq.interfaces.text_format import format_size, format_whole_seconds, json_text, value_text
 from coordq.work.tasks.catalog.model import options_to_show
@@ -89,6 +89,7 @@ TEMPLATES.globals.update(
     BLOCK_MAX=BLOCK_MAX,
     FIELD_PREFIX=FIELD_PREFIX,
     PAGE_SIZE=PAGE_SIZE,
+    ZONE_SUFFIX=ZONE_SUFFIX,
     format_attempt=format_attempt,
     format_failed_step=format_failed_step,
     format_state=format_state,

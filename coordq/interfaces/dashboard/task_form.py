@@ -12,9 +12,15 @@ from coordq.base.ids import new_id, shard_of
 from coordq.base.masking import is_secret_name, mask_fields, mask_texts, secret_texts
 from coordq.engine import keys
 from coordq.engine.codes import LENGTH
-from coordq.errors import CoordqError, DuplicateTask, InvalidArguments, InvalidInput
-from coordq.interfaces.dashboard.fields import FIELD_PREFIX, OMITTED, make_fields
-from coordq.interfaces.dashboard.page import Question, Visit
+from coordq.errors import (
+    CoordqError,
+    DuplicateTask,
+    InvalidArguments,
+    InvalidInput,
+    RedisUnreachable,
+)
+from coordq.interfaces.dashboard.fields import FIELD_PREFIX, OMITTED, ZONE_SUFFIX, make_fields
+from coordq.interfaces.dashboard.page import UNKNOWN_OUTCOME, Question, Visit
 from coordq.interfaces.http.idempotency import KeyReservation, reserve_task
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.policy.api import SHELL
@@ -94,13 +100,18 @@ class TaskForm:
         try:
             self._validate(args, deferred=[])
             task_id = self._enqueue_once(args)
+        except RedisUnreachable as error:
+            advice = "Submitting this form again starts no second task."
+            return self._reject(args, f"{UNKNOWN_OUTCOME} {advice} {error.message}")
         except CoordqError as error:
             return self._reject(args, error.message)
         url = self._visit.url("/tasks/show", id=task_id)
         return Markup('Started the task <a href="{}">{}</a>.').format(url, task_id)
 
     def _typed(self, name: str) -> str:
-        return self._visit.params[FIELD_PREFIX + name].replace("\r\n", "\n")
+        params = self._visit.params
+        zone = params[FIELD_PREFIX + name + ZONE_SUFFIX].strip()
+        return params[FIELD_PREFIX + name].replace("\r\n", "\n") + zone
 
     def _validate(self, args: dict[str, Any], deferred: list[str]) -> None:
         catalog = self._visit.client.catalog

@@ -84,6 +84,24 @@ def test_an_action_says_that_redis_is_away(
     expect(tab.toast).to_have_count(0)
 
 
+def test_an_action_that_a_frozen_redis_has_received_has_an_unknown_outcome(
+    new_server: Callable[..., Server], new_dashboard: NewDashboard, new_tab: NewTab
+) -> None:
+    """Redis may still run it, so neither the page nor the log may say that it has failed."""
+    server = new_server()
+    enqueue(server, "mail")
+    dashboard = new_dashboard(url=server.url, COORDQ_REDIS_TIMEOUT="2")
+    tab = new_tab(dashboard)
+    tab.open("/queues")
+    server.pause()
+
+    tab.button("Pause mail").click()
+
+    expect(tab.toast).to_contain_text("The outcome is unknown")
+    server.resume()
+    assert "may or may not have done" in dashboard.log()
+
+
 @pytest.mark.long
 def test_a_page_outlasts_its_server(
     client: Client, new_dashboard: NewDashboard, new_tab: NewTab

@@ -7,8 +7,10 @@ import json
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -33,6 +35,7 @@ pytestmark = pytest.mark.integration
 WRITER = "token-of-ada-0123456789"
 READER = "token-of-bob-0123456789"
 SHELL_USER = "token-of-cy-01234567890"
+TENANT_USER = "token-of-di-01234567890"
 LOGIN = {"account": {"user": "ada", "pin": "pin-4711"}, "api_key": "key-0815", "retries": 2}
 
 agent = Agent("shop")
@@ -72,6 +75,21 @@ def log_in(account: Account, api_key: str = "", retries: int = 0, url: str = "")
     """Has a secret parameter, and a secret inside a model."""
 
 
+@agent.task(name="book")
+def book(
+    *,
+    day: date | None = None,
+    at: datetime | None = None,
+    opens: time | None = None,
+    length: timedelta | None = None,
+    note: bytes | None = None,
+    guests: list[Account] | None = None,
+) -> list[str]:
+    """Has the types that JSON carries as strings."""
+    del guests
+    return [str(value) for value in (day, at, opens, length, note)]
+
+
 @agent.task(name="bill", unique="order:{order}")
 def bill(order: int) -> None:
     """Has a unique key."""
@@ -103,6 +121,7 @@ def server(
     tokens = tmp_path_factory.mktemp("store") / "tokens"
     tokens.write_text(
         f"ada write {WRITER}\nbob read {READER}\ncy write {SHELL_USER} tasks=*,execute\n"
+        f"di write {TENANT_USER} tenant=acme\n"
     )
     with DashboardProcess(store_url, "--token-file", str(tokens)) as dashboard:
         yield dashboard
@@ -375,3 +394,96 @@ def test_unedited_arguments_come_back_unchanged(
     tab.button("Start the task").click()
 
     assert started(store, tab.toast.inner_text()).args == args
+
+
+def test_dates_durations_and_bytes_arrive_as_they_were_typed(
+    store: Client, server: DashboardProcess, new_tab: NewTab
+) -> None:
+    """Each field says what it takes, and Enter in a text submits the form without a line break."""
+    tab = new_tab(server, WRITER)
+    tab.open("/catalog")
+    tab.button("Start book").click()
+    field = partial(tab.dialog.get_by_label, exact=True)
+    fields_of_guests = re.compile(r"user \(string\), pin")
+    expect(field("guests")).to_have_accessible_description(fields_of_guests)
+    expect(field("day")).to_have_attribute("type", "date")
+    typed = {"day": "2031-03-01", "at": "2031-03-01T09:30", "Time zone of at": "+02:00"}
+    for label, text in (typed | {"opens": "08:15", "length": "soon", "note": "abcd"}).items():
+        field(label).fill(text)
+
+    field("note").press("Enter")
+    expect(tab.dialog.locator(".error")).to_contain_text("such as 90s, 5m")
+    check_on_desktop_and_phone(tab)
+    field("length").fill("5m")
+    field("length").press("Enter")
+
+    task = started(store, tab.toast.inner_text())
+    run_burst(store, agent)
+    received = ["2031-03-01", "2031-03-01 09:30:00+02:00", "08:15:00", "0:05:00", "b'abcd'"]
+    assert store.tasks.result(task.id, timeout=60) == received
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        {"at": "2031-03-01T09:30:00Z", "opens": "08:15:00", "length": "PT5M", "note": "YWJjZA=="},
+        {"at": "2031-03-01T09:30:00.000123", "opens": "08:15:00+01:00", "note": "AP8="},
+    ],
+)
+def test_a_copy_keeps_its_dates_and_bytes(
+    args: dict[str, str], store: Client, server: DashboardProcess, new_tab: NewTab
+) -> None:
+    """A picker cannot show every time, nor a text field all bytes."""
+    original = store.tasks.enqueue("book", args)
+    tab = new_tab(server, WRITER)
+    tab.open(f"/tasks/show?id={original.id}")
+
+    tab.button("Start a copy").click()
+    tab.button("Start the task").click()
+
+    assert started(store, tab.toast.inner_text()).args == args
+
+
+def test_a_form_outlasts_a_network_cut(
+    store: Client, server: DashboardProcess, new_tab: NewTab
+) -> None:
+    """The same holds for an error page, as after the login has ended."""
+    tab = new_tab(server, WRITER)
+    tab.tolerate("ERR_INTERNET_DISCONNECTED|Failed to fetch|status of 403")
+    tab.open("/catalog")
+    tab.button("Start bill").click()
+    tab.dialog.get_by_label("order").fill("4711")
+    browser = tab.page.context
+    cookies: Any = browser.cookies()
+
+    browser.set_offline(True)
+    tab.button("Start the task").click()
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("has not confirmed")
+    browser.clear_cookies()
+    browser.set_offline(False)
+    tab.button("Start the task").click()
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("You may not change")
+    browser.add_cookies(cookies)
+    tab.button("Start the task").click()
+
+    assert started(store, tab.toast.inner_text()).args == {"order": 4711}
+
+
+def test_signing_in_says_what_is_wrong_and_signing_out_ends_access(
+    server: DashboardProcess, new_tab: NewTab
+) -> None:
+    """Both lead back to the page that was open."""
+    tab = new_tab(server, WRITER)
+    tab.tolerate("status of 403")
+    tab.open("/queues")
+
+    tab.follow(tab.button("Sign out"))
+    for token, problem in (("wrong", "is not valid"), (TENANT_USER, "is limited to a tenant")):
+        tab.page.get_by_label("Token").fill(token)
+        tab.follow(tab.button("Open"))
+        expect(tab.page.get_by_role("alert")).to_contain_text(problem)
+    tab.check_all_looks()
+    tab.page.get_by_label("Token").fill(WRITER)
+    tab.follow(tab.button("Open"))
+
+    expect(tab.page.get_by_role("heading", level=1)).to_have_text("Queues")

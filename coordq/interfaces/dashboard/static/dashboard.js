@@ -106,15 +106,40 @@ feedback.addEventListener("click", (event) => {
   if (event.target.matches("[data-dismiss]")) feedback.replaceChildren();
 });
 
+// A field of one line is a textarea too, so that a text with line breaks can be pasted into it.
+feedback.addEventListener("keydown", (event) => {
+  const field = event.target;
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  if (!field.matches("textarea") || field.value.includes("\n")) return;
+  event.preventDefault();
+  field.form.requestSubmit();
+});
+
+// Shows a problem inside the open form, which so keeps what was typed. Returns whether it did.
+function showInForm(html) {
+  const place = feedback.querySelector(".task-form[open] [role=alert]");
+  if (!place) return false;
+  const problem = new DOMParser().parseFromString(html, "text/html").querySelector(".toast.bad p");
+  if (!problem) return false;
+  const callout = Object.assign(document.createElement("div"), { className: "callout bad" });
+  callout.textContent = problem.textContent;
+  place.replaceChildren(callout);
+  place.scrollIntoView({ block: "nearest" });
+  return true;
+}
+
 // A proxy's error page is not ours to show, and an action without an answer may have been done.
 function failed(event) {
   event.preventDefault();
-  const toast = Object.assign(document.createElement("div"), { className: "toast bad" });
-  toast.innerHTML = `<p>The server has not confirmed this action. Check whether it was done.</p>
-    <button data-dismiss>Close</button>`;
-  feedback.replaceChildren(toast);
+  const html = `<div class="toast bad">
+    <p>The server has not confirmed this action. Check whether it was done.</p>
+    <button data-dismiss>Close</button></div>`;
+  if (!showInForm(html)) feedback.innerHTML = html;
 }
 
+document.addEventListener("htmx:after:request", (event) => {
+  if (showInForm(event.detail.ctx.text)) event.preventDefault();
+});
 document.addEventListener("htmx:error", failed);
 document.addEventListener("htmx:before:response", (event) => {
   if (![200, 403].includes(event.detail.ctx.response.status)) failed(event);
