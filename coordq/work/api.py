@@ -225,7 +225,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 (result,) = await self._enqueue_after([(name, args)], options)
             else:
                 request = self._builder.build(name, args, resolved)
-                result = await self._enqueue(request, may_subscribe=not resolved.get("id"))
+                result = await self._enqueue(request, has_new_id=not resolved.get("id"))
             note([result])
         return AsyncTaskHandle(self, result)
 
@@ -266,13 +266,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         hooks = HookedBulk(self._handle)
         return await enqueue_after(self._engine, self._builder, items, options, hooks)
 
-    async def _enqueue(self, request: TaskRequest, *, may_subscribe: bool = False) -> EnqueueResult:
-        """Sends one task to Redis.
-
-        Args:
-            may_subscribe: Whether the enqueue may subscribe to the task's result. The ID must be
-                new, because enqueuing an existing task again does not change its subscribers.
-        """
+    async def _enqueue(self, request: TaskRequest, *, has_new_id: bool = False) -> EnqueueResult:
         call = outgoing([request], describe_task)
         if call and not call.positions:
             repeat: EnqueueResult = call.complete([], repeated_task)[0]
@@ -282,7 +276,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         if run := dry_run.current():
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
-        if may_subscribe and (reply_to := self._completions.get().subscription(request.id)):
+        if reply_to := self._completions.get().subscription(request.id, is_new=has_new_id):
             request = TaskRequest(request.id, request.template, request.args, reply_to)
         try:
             if len(request.args) > PAYLOAD_MAX:

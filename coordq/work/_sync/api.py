@@ -223,7 +223,7 @@ class TasksAPI(APIBase):
                 (result,) = self._enqueue_after([(name, args)], options)
             else:
                 request = self._builder.build(name, args, resolved)
-                result = self._enqueue(request, may_subscribe=not resolved.get("id"))
+                result = self._enqueue(request, has_new_id=not resolved.get("id"))
             note([result])
         return TaskHandle(self, result)
 
@@ -264,13 +264,7 @@ class TasksAPI(APIBase):
         hooks = HookedBulk(self._handle)
         return enqueue_after(self._engine, self._builder, items, options, hooks)
 
-    def _enqueue(self, request: TaskRequest, *, may_subscribe: bool = False) -> EnqueueResult:
-        """Sends one task to Redis.
-
-        Args:
-            may_subscribe: Whether the enqueue may subscribe to the task's result. The ID must be
-                new, because enqueuing an existing task again does not change its subscribers.
-        """
+    def _enqueue(self, request: TaskRequest, *, has_new_id: bool = False) -> EnqueueResult:
         call = outgoing([request], describe_task)
         if call and not call.positions:
             repeat: EnqueueResult = call.complete([], repeated_task)[0]
@@ -280,7 +274,7 @@ class TasksAPI(APIBase):
         if run := dry_run.current():
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
-        if may_subscribe and (reply_to := self._completions.get().subscription(request.id)):
+        if reply_to := self._completions.get().subscription(request.id, is_new=has_new_id):
             request = TaskRequest(request.id, request.template, request.args, reply_to)
         try:
             if len(request.args) > PAYLOAD_MAX:

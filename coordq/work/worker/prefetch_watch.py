@@ -2,7 +2,7 @@
 
 `child/claiming/prefetch.py` is the child's side. The child may be blocked, so the two agree through
 the shared claim table: the parent writes REVOKED_AT and then reads the phases, while the child
-writes a claim's phase and then reads REVOKED_AT. A task is thus never both returned and started.
+writes a claim's phase and then reads REVOKED_AT. So a task is either returned or started.
 """
 
 from __future__ import annotations
@@ -33,18 +33,25 @@ CALLS_S: Final = 1.0
 async def watch_prefetch(engine: AsyncEngine, child: ChildProcess) -> None:
     """Revokes overdue claims, until the child has not prefetched for `WATCH_S`."""
     table = child.claim_table
+    released: set[str] = set()
     while child.phase is not ChildPhase.EXITED:
-        since_ns = table.get(CounterField.PREFETCHED_AT)
-        is_waiting = since_ns > table.get(CounterField.REVOKED_AT)
-        if is_waiting and clock.monotonic() - since_ns / 1e9 > OVERDUE_S:
-            await asyncio.gather(*(_revoke(engine, child, shard) for shard in range(engine.shards)))
-            child.send({"do": "revoked"})
-        elif not is_waiting and clock.monotonic() - child.prefetched_at > WATCH_S:
+        waiting_since = table.get(CounterField.PREFETCHED_AT) / 1e9
+        revoked_at = table.get(CounterField.REVOKED_AT) / 1e9
+        if waiting_since > revoked_at:
+            released.clear()
+        # Keep revoking while the child does not react, since Redis may answer its last call late.
+        if waiting_since and clock.monotonic() - max(waiting_since, revoked_at) > OVERDUE_S:
+            shards = range(engine.shards)
+            await asyncio.gather(*(_revoke(engine, child, shard, released) for shard in shards))
+            if waiting_since > revoked_at:
+                child.send({"do": "revoked"})
+        elif not waiting_since and clock.monotonic() - child.prefetched_at > WATCH_S:
             return
         await asyncio.sleep(POLL_S)
 
 
-async def _revoke(engine: AsyncEngine, child: ChildProcess, shard: int) -> None:
+async def _revoke(engine: AsyncEngine, child: ChildProcess, shard: int, released: set[str]) -> None:
+    """Releases the child's claims on a shard that have no slot, and adds them to `released`."""
     root = keys.root(engine.namespace, shard)
     last_grants = [keys.claimant(root, name) for name in claimant_names(child.name)]
     with suppress(CoordqError, TimeoutError), skip_replica_wait():
@@ -58,9 +65,10 @@ async def _revoke(engine: AsyncEngine, child: ChildProcess, shard: int) -> None:
             child.claim_table.put(CounterField.REVOKED_AT, int(clock.monotonic() * 1e9))
             members -= {one.member for one in child.claims() if one.phase != ClaimPhase.PREFETCHED}
             # Each task goes to the head of its queue, so the last one that was claimed goes first.
-            outcomes = sorted(map(_release, members), key=lambda outcome: -outcome.fence)
+            outcomes = sorted(map(_release, members - released), key=lambda outcome: -outcome.fence)
             for page in chunks(outcomes, OUTCOMES_MAX):
                 await engine.run(finish(shard, page, release=child.release))
+            released |= members
 
 
 def _release(member: str) -> TaskOutcome:

@@ -246,3 +246,18 @@ def test_a_wait_allows_a_subscription_only_on_its_own_shard(redis_url: str, name
         ids = [client.tasks.enqueue("job").id for _ in range(100)]
 
         assert [shard_of(one) for one in ids if is_awaited(client, one)] == [2]
+
+
+def test_a_task_that_reuses_an_id_does_not_get_the_old_result(
+    producer: Client, client: Client
+) -> None:
+    """The first task's notification is still in the reply list."""
+    first = producer.tasks.enqueue("job")
+    succeed(client, claim_task(client), "old")
+    client.tasks.purge_results()
+
+    second = producer.tasks.enqueue("job", id=first.id)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(finish_when_awaited, client, second.id, "new")
+
+        assert second.result(60) == "new"

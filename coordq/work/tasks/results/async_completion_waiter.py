@@ -43,9 +43,9 @@ class AsyncCompletionWaiter[T]:
         self._closed = False
         self._unread = UnreadNotifications()
 
-    def subscription(self, task_id: str) -> str:
-        """Returns the reply list for the enqueue of a new task, or "" if no wait is expected."""
-        return self.reply_to if self._unread.subscribe(task_id) else ""
+    def subscription(self, task_id: str, *, is_new: bool) -> str:
+        """Returns the reply list for the enqueue of a task, or "" if no wait is expected."""
+        return self.reply_to if self._unread.subscribe(task_id, is_new=is_new) else ""
 
     async def wait(self, subject: str, timeout: float | None) -> T:
         """Waits until a task or flow has ended, and returns it.

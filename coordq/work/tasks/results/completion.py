@@ -70,11 +70,18 @@ class UnreadNotifications:
         """The tasks whose enqueue has subscribed, until their notification is read."""
         self._shards_to_subscribe: set[int] = set()
 
-    def subscribe(self, task_id: str) -> bool:
-        """Returns whether the enqueue of a new task should subscribe, and records that it does.
+    def subscribe(self, task_id: str, *, is_new: bool) -> bool:
+        """Returns whether the enqueue of a task should subscribe, and records that it does.
 
         Call this before the enqueue, since another caller may read the notification at any time.
+
+        Args:
+            is_new: False for an ID that the caller has chosen. Enqueuing an existing task again
+                does not change its subscribers, and a deleted task may have left a notification.
         """
+        if not is_new:
+            self._distrust(task_id)
+            return False
         if not self._shards_to_subscribe or shard_of(task_id) not in self._shards_to_subscribe:
             return False
         self._shards_to_subscribe.discard(shard_of(task_id))
@@ -83,7 +90,14 @@ class UnreadNotifications:
 
     def will_include(self, subject: str, timeout: float | None) -> bool:
         """Returns whether a wait can rely on the subscription of the enqueue."""
-        return subject in self._subscribed and _begins_at_once(subject, timeout)
+        if subject in self._subscribed and not _begins_at_once(subject, timeout):
+            self._distrust(subject)  # Its ID may belong to another task by now.
+        return subject in self._subscribed
+
+    def _distrust(self, subject: str) -> None:
+        if subject in self._subscribed:
+            self._subscribed.pop(subject, None)
+            _remember(self._doubtful, subject)
 
     def note_wait(self, subject: str, timeout: float | None) -> None:
         """Records that a caller is about to wait for a notification."""

@@ -67,10 +67,10 @@ class CompletionWaiter[T]:
         """The name of the reply list. A forked process gets a new name."""
         return self._reply_list.get().name
 
-    def subscription(self, task_id: str) -> str:
-        """Returns the reply list for the enqueue of a new task, or "" if no wait is expected."""
+    def subscription(self, task_id: str, *, is_new: bool) -> str:
+        """Returns the reply list for the enqueue of a task, or "" if no wait is expected."""
         reply_list = self._reply_list.get()
-        return reply_list.name if reply_list.unread.subscribe(task_id) else ""
+        return reply_list.name if reply_list.unread.subscribe(task_id, is_new=is_new) else ""
 
     def wait(self, subject: str, timeout: float | None) -> T:
         """Waits until a task or flow has ended, and returns it. Raises NotFound or WaitTimeout."""

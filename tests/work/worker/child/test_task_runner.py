@@ -12,6 +12,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context
+from coordq.base import clock
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.codes import CRASHES, DUE
@@ -24,7 +25,7 @@ from coordq.work.worker.child.reporting.progress_reporter import ProgressReporte
 from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.running.task_runner import TaskRunner
-from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 from tests.claims import agent_of, error_of
 from tests.waiting import wait_until_async
 from tests.work.manual_worker import claim_task, succeed
@@ -197,3 +198,42 @@ async def test_a_full_child_tells_redis_that_a_total_timeout_has_passed(
         runner.cancel_all("deadline")
 
         assert error_of(await committed)["reason"] == "deadline"
+
+
+async def test_a_late_claim_waits_if_prefetched_ones_have_taken_its_slot(redis_url: str) -> None:
+    """Its call had reserved the slot, but was answered after the call that prefetched."""
+    table = SharedClaimTable.create(rows=2, shards=1)
+    slots = Slots(table, 1)
+    prefetch = Prefetch(slots, table, lambda _: None)
+    admitted = []
+    committed: asyncio.Queue[TaskOutcome] = asyncio.Queue()
+    async with await open_async_engine(redis_url) as engine:
+        runner = TaskRunner(
+            slots,
+            table,
+            executor=Executor([]),
+            reporter=ProgressReporter(engine, asyncio.get_running_loop()),
+            engine=engine,
+            timeouts_ms={},
+            delays_s={},
+            times=TimeAccounting(),
+            agent_counters=AgentCounterTable([]),
+            on_failure=print,
+            suspects=lone_suspects(),
+            prefetch=prefetch,
+        )
+
+        def receive(asked_at: float) -> None:
+            runner.start(a_claim(), lambda _, outcome: committed.put_nowait(outcome), asked_at)
+            runner.start_prefetched()
+            admitted.append(slots.admitted)
+
+        asked_at = clock.monotonic()
+        with prefetch.call(asked_at, growth=1):
+            receive(asked_at)
+        receive(asked_at)
+
+        assert admitted == [1, 1]
+        assert table.get(CounterField.PREFETCHED_AT), "the parent watches the claim that waits"
+        assert len({(await committed.get()).id for _ in range(2)}) == 2
+    table.close()

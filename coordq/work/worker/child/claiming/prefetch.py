@@ -43,32 +43,35 @@ class Prefetch:
         self._claim_table = claim_table
         self._tell_parent = tell_parent
         self._told_at = -math.inf
+        self._ended_at = -math.inf
+        """When the last call that prefetched was answered."""
         self._full_replies = 0
         self._calls: list[float] = []
         """When each unanswered call that prefetches was made."""
         self.waiting: deque[ActiveClaim] = deque()
         """The claims without a slot, oldest first."""
 
-    @property
-    def is_active(self) -> bool:
-        """Whether the child has prefetched claims, or is about to. New claims then wait in line."""
-        return bool(self._calls or self.waiting)
+    def must_wait(self, asked_at: float) -> bool:
+        """Returns whether a new claim has to wait in line, as prefetched ones may have its slot."""
+        return bool(self._calls or self.waiting) or asked_at < self._ended_at
 
     def note_reply(self, *, is_full: bool) -> None:
         """Records whether a call got all the tasks that it asked for."""
         self._full_replies = self._full_replies + 1 if is_full else 0
 
-    def room(self) -> int:
-        """Returns how many claims the child may add to those that it holds or has asked for.
-
-        It is negative if the child should not even replace the claims that end.
-        """
+    @property
+    def is_useful(self) -> bool:
+        """Whether the child is in a backlog of short tasks. It must hold at least one claim."""
         slots = self._slots
+        if self._full_replies < BACKLOG_CALLS or slots.size < SLOTS_MIN:
+            return False
         oldest = next(iter(slots.active.values()))
-        is_short = clock.monotonic() - oldest.asked_at < SHORT_S
-        may_prefetch = slots.size >= SLOTS_MIN and not slots.held_by_predecessors
-        if not (is_short and may_prefetch and self._full_replies >= BACKLOG_CALLS):
-            return -CLAIMS_MAX
+        return not slots.held_by_predecessors and clock.monotonic() - oldest.asked_at < SHORT_S
+
+    @property
+    def room(self) -> int:
+        """How many claims the child may add to those that it holds or has asked for."""
+        slots = self._slots
         return slots.free + min(CLAIMS_PER_SLOT * slots.size, CLAIMS_MAX) - slots.size
 
     @contextmanager
@@ -81,21 +84,26 @@ class Prefetch:
         self._calls.append(asked_at)
         self._slots.overbook(growth)
         self.publish()
-        if asked_at - self._told_at > WATCH_S / 2:
-            self._told_at = asked_at
-            self._tell_parent({"event": "prefetching"})
         try:
             yield
         finally:
             self._calls.remove(asked_at)
+            self._ended_at = clock.monotonic()
             self._slots.release(growth)
             self.publish()
 
     def publish(self) -> None:
         """Tells the parent since when the oldest claim or call has been waiting."""
-        oldest = [self.waiting[0].asked_at] if self.waiting else []
-        since = min(self._calls + oldest, default=0.0)
-        self._claim_table.put(CounterField.PREFETCHED_AT, int(since * 1e9))
+        now = clock.monotonic()
+        # The claims of a call that was revoked are given up as soon as they arrive.
+        revoked_at = self._claim_table.get(CounterField.REVOKED_AT) / 1e9
+        times = [asked_at for asked_at in self._calls if asked_at > revoked_at]
+        if self.waiting:
+            times.append(self.waiting[0].asked_at)
+        self._claim_table.put(CounterField.PREFETCHED_AT, int(min(times, default=0) * 1e9))
+        if times and now - self._told_at > WATCH_S / 2:
+            self._told_at = now
+            self._tell_parent({"event": "prefetching"})
 
     def is_revoked(self, active: ActiveClaim) -> bool:
         """Returns whether the parent may have returned a claim to its queue.

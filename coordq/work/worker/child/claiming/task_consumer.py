@@ -625,9 +625,9 @@ class TaskConsumer:
 
     def _prefetch_wanted(self, batch: list[EndedRun], wanted: int) -> int:
         """Returns how many tasks a commit claims beyond the `wanted` ones, which have a slot."""
-        amount = consumer_rules.amount_with_prefetch(batch, room=self._prefetch.room())
-        if amount <= wanted or not self._shares_tasks or not self._may_claim():
+        if not self._prefetch.is_useful or not self._shares_tasks or not self._may_claim():
             return 0
+        amount = consumer_rules.amount_with_prefetch(batch, room=self._prefetch.room)
         return max(0, self._within_max_tasks(amount) - wanted)
 
     def _within_max_tasks(self, amount: int) -> int:

@@ -133,14 +133,14 @@ class TaskRunner:
         self.started += 1
         if claim.spec.name != END_NOTICE.NAME:
             self.tasks_started += 1
-        must_wait = self.prefetch.is_active
+        must_wait = self.prefetch.must_wait(asked_at)
         phase = ClaimPhase.PREFETCHED if must_wait else ClaimPhase.WAITING
         active = self.slots.add(claim, asked_at, phase)
         active.commit = commit
         if must_wait:
             self.prefetch.waiting.append(active)
         else:
-            self._admit(active)
+            self._start_or_give_up(active)
 
     def start_prefetched(self) -> None:
         """Starts the prefetched claims for which there is a slot, and gives up revoked ones."""
@@ -150,18 +150,21 @@ class TaskRunner:
         while waiting and (self.slots.can_admit or prefetch.is_revoked(waiting[0])):
             active = waiting.popleft()
             self.slots.set_phase(active, ClaimPhase.WAITING)
-            self._admit(active)
+            self._start_or_give_up(active)
         prefetch.publish()
+
+    def _start_or_give_up(self, active: ActiveClaim) -> None:
+        if self.prefetch.is_revoked(active):
+            self.prefetch.note_reply(is_full=False)
+            self.tasks_started -= active.claim.spec.name != END_NOTICE.NAME
+            self._finish(active, outcomes.released(active.claim, because=NO_SLOT))
+        elif active.reason:  # It was stopped while it waited for a slot.
+            self._finish(active, None)
+        else:
+            self._admit(active)
 
     def _admit(self, active: ActiveClaim) -> None:
         claim = active.claim
-        if self.prefetch.is_revoked(active):
-            self.prefetch.note_reply(is_full=False)
-            self._finish(active, outcomes.released(claim, because=NO_SLOT))
-            return
-        if active.reason:  # It was stopped while it waited for a slot.
-            self._finish(active, None)
-            return
         active.is_admitted = True
         self.slots.admitted += 1
         if claim.unreadable:
