@@ -48,6 +48,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--messages", type=float, default=0.2, help="messages and turns for each task, 0 to 10")
     add("--no-state", dest="state", action="store_false", help="no shared plan and no memory")
     add("--no-teams", dest="teams", action="store_false", help="no jobs of several agents")
+    add("--backlogs", action="store_true", help="waves of short tasks, which workers prefetch")
     add("--faults", type=int, default=40, help="how many; %(default)s")
     add("--failovers", type=int, default=0, help="so many more faults that are failovers")
     add("--pauses", dest="pauses_s", type=durations, default="5", help="long ones of Redis: 5,90")

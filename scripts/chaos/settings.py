@@ -28,6 +28,7 @@ FAILOVER_EVERY_S: Final = 12.0
 RATE: Final = 220.0
 """Tasks a second, unless a duration is given: what two busy cores manage while processes are
 killed."""
+BACKLOG_RATE: Final = 2000.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,8 @@ class ChaosSettings:
     """Whether the producers also edit a shared plan and use the memory."""
     teams: bool = True
     """Whether the producers also start jobs of several agents, see `has_teams`."""
+    backlogs: bool = False
+    """Whether the tasks are short ones that come in waves, instead of tasks of every kind."""
     supervisors: int = 2
     producers: int = 2
     duration_s: float = 0.0
@@ -135,7 +138,8 @@ class ChaosSettings:
     def load_s(self) -> float:
         """How long tasks are enqueued and faults begin, without the long pauses."""
         faults_s = max(self.faults * FAULT_EVERY_S, self.failovers * FAILOVER_EVERY_S)
-        return self.duration_s or max(10.0, faults_s, self.tasks / RATE)
+        rate = BACKLOG_RATE if self.backlogs else RATE
+        return self.duration_s or max(10.0, faults_s, self.tasks / rate)
 
     @property
     def state_round_s(self) -> float:

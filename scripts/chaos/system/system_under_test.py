@@ -298,6 +298,7 @@ class SystemUnderTest:
             messages=settings.messages,
             state_round_s=settings.state_round_s,
             teams=settings.has_teams,
+            backlogs=settings.backlogs,
         )
         return self._module("chaos.workload.producer", options.to_text())
 

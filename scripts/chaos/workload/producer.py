@@ -26,7 +26,7 @@ from chaos.workload.messages import MessageProducer
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
 from chaos.workload.shared_state import FAULTS_ENDED, SharedStateThread
-from chaos.workload.tasks import PlannedTask, is_ordered, planned_tasks
+from chaos.workload.tasks import PlannedTask, is_ordered, planned_tasks, short_tasks
 from chaos.workload.team_users import start_team_users
 from coordq import Client
 from coordq.base import clock
@@ -39,6 +39,8 @@ Handle = TaskHandle[Any]
 Item = tuple[str, dict[str, Any], dict[str, Any]]
 TICK_S: Final = 0.05
 BATCH_MAX: Final = 200
+WAVE_S: Final = 3.0
+WAVE_MAX: Final = 5000
 SINGLES: Final = 5
 """So many tasks of a batch are enqueued one by one."""
 
@@ -61,19 +63,19 @@ class Producer:
         self._messages = MessageProducer(
             options.seed, options.number, self._journal, sent, visibility_for(options.lease_s)
         )
-        self._tasks = islice(
-            planned_tasks(
-                options.seed, options.number, producers=options.producers, lease_s=options.lease_s
-            ),
-            self._drawn,
-            None,
+        tasks = planned_tasks(
+            options.seed, options.number, producers=options.producers, lease_s=options.lease_s
         )
+        if options.backlogs:
+            tasks = short_tasks(options.seed, options.number)
+        self._tasks = islice(tasks, self._drawn, None)
 
     def run(self) -> None:
         """Enqueues everything, at the rate of its options."""
         options = self._options
         began = clock.monotonic()
         before = self.done
+        tick_s, batch_max = (WAVE_S, WAVE_MAX) if options.backlogs else (TICK_S, BATCH_MAX)
         shared_state = SharedStateThread(options)
         if options.state_round_s:
             shared_state.start()
@@ -83,10 +85,10 @@ class Producer:
             while (left := self._count_left()) > 0:
                 self._keep_up(client)
                 expected = before + int((clock.monotonic() - began) * options.rate) + 1
-                amount = min(BATCH_MAX, expected - self.done, left)
+                amount = min(batch_max, expected - self.done, left)
                 if amount > 0:
                     self._enqueue(client, list(islice(self._tasks, amount)))
-                time.sleep(TICK_S)
+                time.sleep(tick_s)
             load_ended.set()
             self._keep_up(client)
             self._messages.finish(client)
@@ -99,7 +101,7 @@ class Producer:
         """Nobody knows beforehand how long failovers take, and the last one needs load too."""
         options = self._options
         if options.outlasts_faults and not Path(options.folder, FAULTS_ENDED).exists():
-            return BATCH_MAX
+            return WAVE_MAX
         return options.tasks - self.done
 
     def _keep_up(self, client: Client) -> None:

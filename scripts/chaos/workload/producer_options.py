@@ -31,6 +31,8 @@ class ProducerOptions:
     """The time between two rounds of work on the plan and the memory; 0 for none."""
     teams: bool = False
     """Whether it starts and follows the jobs of `teams`."""
+    backlogs: bool = False
+    """Whether it enqueues `short_tasks` in waves."""
 
     def to_text(self) -> str:
         """The options as one argument of a command."""

@@ -116,6 +116,15 @@ def planned_tasks(
         number += 1
 
 
+def short_tasks(seed: int, producer: int) -> Iterator[PlannedTask]:
+    """Yields plain tasks that do nothing, and now and then enough slow ones to fill a process."""
+    rng = random.Random(f"{seed} {producer}")
+    options = {"result_ttl": RESULT_TTL_S}
+    while True:
+        yield from [PlannedTask("quick", options=options)] * rng.randrange(2000, 6000)
+        yield from [PlannedTask("blocking", {"seconds": 0.2}, options)] * 50
+
+
 def _planned_task(rng: random.Random, name: str, number: int, lease_s: float) -> PlannedTask:
     make = _FACTORIES.get(name)
     task = make(rng, number, lease_s) if make else PlannedTask(name)
