@@ -4,7 +4,7 @@ Call it only on shard 0.
 
 A cursor identifies the last change that the caller has read, by stream ID, entry ID and time. That
 change may since have been trimmed from the stream, or lost in a failover. The caller must then find
-the changed entries by comparing all versions; see memory/list_states.
+the changed entries by comparing all versions; see memory/list_versions.
 
 The script first removes expired entries. Removing an entry is a change that the caller must see,
 because it makes the entry's earlier version current again.

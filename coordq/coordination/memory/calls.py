@@ -13,9 +13,10 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final
 
+from pydantic_core import from_json
+
 from coordq.base.durations import Duration
 from coordq.base.ids import new_id
-from coordq.base.json_fields import read_json
 from coordq.base.names import check_choice
 from coordq.base.untrusted_data import check_shape, read_each, read_int, read_ms
 from coordq.coordination.memory import validation
@@ -42,9 +43,8 @@ def encode_body(entry: MemoryEntry) -> str:
 
 
 def _read_body(body: bytes) -> dict[str, Any]:
-    fields = check_shape(read_json(body.decode()), _BODY)
-    if b"\\ud" in body.lower():
-        json.dumps(fields, ensure_ascii=False).encode()  # Raises ValueError for a lone surrogate.
+    # Unlike `json.loads`, this parser rejects a lone surrogate, which no store could hold.
+    fields = check_shape(from_json(body), _BODY)
     return {name: fields[name] for name in _BODY}
 
 
@@ -260,12 +260,12 @@ def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
 
 
 def list_versions(after: bytes) -> Call[dict[bytes, bytes]]:
-    """Maps the next IDs of the entries in Redis to their versions, and parses nothing else."""
+    """Maps the next IDs of the entries in Redis to their versions."""
 
-    def read_reply(rows: list[Any]) -> dict[bytes, bytes]:
-        return {entry_id: state.partition(b" ")[0] for entry_id, state, _ in rows}
+    def read_reply(reply: Any) -> dict[bytes, bytes]:
+        return dict(zip(*reply, strict=True))
 
-    return Call("memory/list_states", SHARD, (after,), read_reply, raw=True)
+    return Call("memory/list_versions", SHARD, (after,), read_reply, raw=True)
 
 
 def read_changes(cursor: str) -> Call[tuple[str, str, list[str]]]:

@@ -112,7 +112,7 @@ async def test_coroutines_see_their_own_changes(redis_url: str, namespace: str) 
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "name",
-    ["add", "use", "forget", "read", "read_changes", "list_states", "set_vectors", "expire"],
+    ["add", "use", "forget", "read", "read_changes", "list_versions", "set_vectors", "expire"],
 )
 def test_a_lost_reply_has_no_second_effect(proxy: LossyProxy, namespace: str, name: str) -> None:
     """The repeated call also gives the answer of the first."""

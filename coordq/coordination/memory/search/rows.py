@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final
+
+from pydantic_core import to_json
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
@@ -21,17 +23,17 @@ _RECORD: Final[dict[str, Any]] = {
     "data": dict,
     "expires_ms": (int, None),
 }
-_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_record_values: Final = attrgetter(*_RECORD)
 
 
 def to_row(stored: StoredEntry) -> MemoryRow:
     """Converts an entry to a row. The searchable text is the content plus all strings in `data`."""
     entry = stored.entry
-    record = {name: getattr(entry, name) for name in _RECORD}
+    record = dict(zip(_RECORD, _record_values(entry), strict=True))
     return MemoryRow(
         id=entry.id,
         version=entry.version,
-        text="\n".join((entry.content, *_texts(entry.data))),
+        text="\n".join((entry.content, *_texts(entry.data))) if entry.data else entry.content,
         type=entry.type,
         scope=entry.scope,
         namespace=entry.namespace,
@@ -39,7 +41,7 @@ def to_row(stored: StoredEntry) -> MemoryRow:
         importance=entry.importance,
         agreement=read_consensus(entry).agreement if entry.type == "expert_consensus" else None,
         hidden=entry.superseded_by is not None,
-        record=_ENCODER.encode(record),
+        record=to_json(record).decode(),
         embedder=stored.embedder,
         vector=stored.vector,
     )
