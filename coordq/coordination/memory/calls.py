@@ -43,7 +43,7 @@ def encode_body(entry: MemoryEntry) -> str:
 
 
 def _read_body(body: bytes) -> dict[str, Any]:
-    # Unlike `json.loads`, this parser rejects a lone surrogate, which no store could hold.
+    # Unlike `read_json`, this parser rejects a lone surrogate, which no store could hold.
     fields = check_shape(from_json(body), _BODY)
     return {name: fields[name] for name in _BODY}
 
