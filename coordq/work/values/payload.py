@@ -80,12 +80,12 @@ def is_plain_text(text: bytes) -> bool:
     """Returns True if JSON certainly has no NaN, infinity, overlong number or deep nesting."""
     if b"NaN" in text or b"Infinity" in text or (len(text) > DIGITS_MAX and has_long_number(text)):
         return False
-    if text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
+    if len(text) <= 2 * DEPTH_MAX:  # Each level takes two brackets.
         return True
     # Keep only the brackets outside strings. Each round then removes the innermost pairs.
     marks = _ESCAPE.sub(b"", text).translate(_AS_SQUARE_BRACKETS, _NO_BRACKET_OR_QUOTE)
-    brackets = b"".join(marks.split(b'"')[::2])
-    for _ in range(DEPTH_MAX):
+    brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
+    for _ in range(min(len(brackets), DEPTH_MAX)):
         brackets = brackets.replace(b"[]", b"")
     return not brackets
 
