@@ -7,7 +7,6 @@ import json
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from itertools import filterfalse
 from typing import Any, Final
 
@@ -40,10 +39,13 @@ PartsOf = Callable[[object], Collection[object] | None]
 
 
 class WrittenArguments(dict[str, Any]):
-    """Arguments that `Signature.bind` has written, so they consist only of JSON's own types.
+    """Arguments that `Signature.bind` has checked and written, which need no second walk.
 
     Give the user a plain `dict` instead, since an edit could add anything.
     """
+
+    is_checked = True
+    """False if a serializer may have written something that is not valid."""
 
 
 def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
@@ -51,20 +53,14 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
 
     Raises InvalidArguments, PayloadTooLarge.
     """
-    is_written = isinstance(args, WrittenArguments)
-    if not is_written and type(args) is not dict:
-        args = _as_dict(name, args)
-    if is_written and not FLAT.issuperset(map(type, args.values())):
-        # The JSON of written arguments shows all that can still be wrong, which saves a walk.
-        with suppress(ValueError):
-            text = to_json(args)
-            if len(text) <= size_max and is_plain_text(text):
-                return text
-    for key, value in args.items():
-        if type(key) is not str:
-            raise _refused(name, f"the parameter name {key!r} is not a string")
-        if type(value) not in FLAT and (why := why_not_json(key, value)):
-            raise _refused(name, why)
+    if not (isinstance(args, WrittenArguments) and args.is_checked):
+        if type(args) is not dict:
+            args = _as_dict(name, args)
+        for key, value in args.items():
+            if type(key) is not str:
+                raise _refused(name, f"the parameter name {key!r} is not a string")
+            if type(value) not in FLAT and (why := why_not_json(key, value)):
+                raise _refused(name, why)
     try:
         text = to_json(args)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:

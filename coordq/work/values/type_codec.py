@@ -315,7 +315,9 @@ def compile_arguments(
 
     def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
         text, received = round_trip.dump(values)
-        return DetailedArguments(from_json(text), received)
+        written = DetailedArguments(from_json(text), received)
+        written.is_checked = is_plain_text(text)
+        return written
 
     return ArgumentCodec(read, convert, to_jsonable, adapter.core_schema, simple=False)
 
