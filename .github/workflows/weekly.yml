@@ -60,6 +60,7 @@ jobs:
           - deploys
           - overload
           - scaling
+          - bench
           - partition
           - partition-etcd
     steps:

@@ -1,1 +1,1 @@
-"""Benchmarks: `scripts/run.py bench` runs them; the drills use their processes too."""
+"""Benchmarks: `scripts/run.py` runs them. The drills use their processes too."""

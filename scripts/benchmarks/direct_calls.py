@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import count
 
-from benchmarks.redis_server import BenchmarkServer
 from coordq import Client
 from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim, join_routes
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
@@ -22,11 +20,6 @@ def claim_request(want: int) -> ClaimRequest:
     )
 
 
-def claim_tasks(client: Client, want: int) -> tuple[Claim, ...]:
-    """Claims at most so many tasks."""
-    return client.engine.run(claim(0, claim_request(want))).claims
-
-
 def run_all(client: Client, at_once: int = BATCH) -> list[Claim]:
     """Claims and finishes until nothing is left; returns the claims in order."""
     reply = client.engine.run(claim(0, claim_request(at_once)))
@@ -38,10 +31,3 @@ def run_all(client: Client, at_once: int = BATCH) -> list[Claim]:
         ]
         reply = client.engine.run(finish(0, outcomes, claim_request(at_once))).claimed
     return done
-
-
-def script_us(server: BenchmarkServer, work: Callable[[], object]) -> float:
-    """Returns how long scripts ran during `work`, in microseconds."""
-    before = server.script_us()
-    work()
-    return server.script_us() - before

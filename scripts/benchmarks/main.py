@@ -1,7 +1,6 @@
-"""Measure what coordq costs and how fast it is, beside the raw limits of the same Redis.
+"""Take the measurements that `bench` does not: sizing, faults, accuracy and large fleets.
 
-Every figure is taken --reps times, interleaved with probes of the raw limits, and printed as median
-(minimum-maximum). Only ratios inside one run can be compared with other machines: shared machines
+Each figure is taken --reps times, and printed with its median, minimum and maximum. Shared machines
 drift by a factor of two between minutes. The exit code is 1 when a goal was missed.
 """
 
@@ -11,23 +10,21 @@ import argparse
 from pathlib import Path
 
 from benchmarks.processes import end_on_signals
-from benchmarks.run import LONG, ONCE, STEPS, run
+from benchmarks.run import REPEATED, STEPS, run
 
 
 def main() -> int:
     """Measures what the options name; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    names_help = f"some of {', '.join(STEPS)}; default: all but {', '.join(LONG)}"
-    parser.add_argument("names", nargs="*", metavar="NAME", help=names_help)
-    reps_help = f"how often each figure is taken; default: 5, or 1 for {', '.join(ONCE)}"
+    names_help = f"some of {', '.join(STEPS)}"
+    parser.add_argument("names", nargs="+", choices=STEPS, metavar="NAME", help=names_help)
+    reps_help = f"how often each figure is taken; default: 1, or 5 for {', '.join(REPEATED)}"
     parser.add_argument("--reps", type=int, help=reps_help)
     parser.add_argument("--out", type=Path, help="write the single figures there, as JSON")
-    against_help = "for startup, worker-cpu and instructions: the Python of another checkout"
+    against_help = "for instructions: the Python of another checkout"
     parser.add_argument("--against", metavar="PYTHON", help=against_help)
     options = parser.parse_args()
     only = options.names
-    if unknown := [name for name in only if name not in STEPS]:
-        parser.error(f"there is no benchmark {unknown[0]!r}; there are: {', '.join(STEPS)}")
     end_on_signals()
-    reps = options.reps or (1 if only and set(only) <= set(ONCE) else 5)
+    reps = options.reps or (5 if set(only) & set(REPEATED) else 1)
     return 0 if run(only, reps=reps, out=options.out, against=options.against) else 1

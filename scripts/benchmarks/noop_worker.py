@@ -5,7 +5,6 @@ Row i of a memory-mapped file gets the time and the pid, so that recording adds 
 
 from __future__ import annotations
 
-import asyncio
 import mmap
 import os
 import struct
@@ -29,9 +28,9 @@ def _run_times() -> mmap.mmap:
         os.close(descriptor)
 
 
-def record_time(row: int, since: float = 0.0) -> None:
-    """Writes the time, or the seconds since another time, and this process's pid to a row."""
-    ROW.pack_into(_run_times(), row * ROW.size, clock.monotonic() - since, os.getpid())
+def record_time(row: int) -> None:
+    """Writes the time and this process's pid to a row."""
+    ROW.pack_into(_run_times(), row * ROW.size, clock.monotonic(), os.getpid())
 
 
 @agent.task
@@ -39,11 +38,3 @@ async def noop(i: int, payload: str | None = None) -> int:  # noqa: ARG001 - onl
     """Records the time in row `i`, and returns `i`."""
     record_time(i)
     return i
-
-
-@agent.task
-async def sleep(i: int, ms: int) -> None:
-    """Sleeps; records the begin in row `2 * i` and the end in the next one."""
-    record_time(2 * i)
-    await asyncio.sleep(ms / 1000)
-    record_time(2 * i + 1)

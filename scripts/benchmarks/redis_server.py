@@ -34,7 +34,6 @@ class Snapshot:
     memory: int
     """Bytes in use."""
     script_calls: int
-    bytes_sent: int
 
 
 class BenchmarkServer:
@@ -96,7 +95,6 @@ class BenchmarkServer:
             cpu_s=float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"]),
             memory=int(fields["used_memory"]),
             script_calls=calls.get("evalsha", 0) + calls.get("eval", 0),
-            bytes_sent=int(fields["total_net_output_bytes"]),
         )
 
     def script_us(self) -> float:

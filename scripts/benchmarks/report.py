@@ -16,66 +16,33 @@ from coordq import __version__
 from coordq.base import clock
 
 GOALS: Mapping[str, tuple[str, float]] = {
-    "enqueue one : raw EVALSHA": (">=", 0.75),
-    "enqueue from 100 coroutines /s": (">=", 20_000),
     "bulk /s": (">=", 50_000),
-    "bulk : raw XADD": (">=", 0.7),
-    "drain, 1 process /s": (">=", 10_000),
-    "drain, 2 processes /s": (">=", 12_000),
     "bytes per queued task": ("<=", 300),
-    "Redis CPU per drained task, us": ("<=", 50),
     "Redis CPU per bulk-enqueued task, us": ("<=", 15),
-    "commands per drained task": ("<=", 4),
     "idle worker, Redis commands /s": ("<=", 5),
     "idle worker, % of a core": ("<=", 1),
     "worker child, MB (PSS)": ("<=", 50),
     "2 idle workers and a supervisor, requests /s": ("<=", 8),
     "4 tasks, 4 idle workers: most on one": ("<=", 1),
-    "Redis CPU, child : plain": ("<=", 6),
     "round trips of the first delay": ("<=", 4),
     "round trips of a later delay": ("<=", 1.5),
     "connections of a worker with 16 streams": ("<=", 8),
     "20 ms away: answer of 150 tokens /s, time : the model's": ("<=", 1.1),
-    "turn 1,000: read from Redis, kB": ("<=", 100),
-    "worker CPU, turn 1,000 : turn 10": ("<=", 1.5),
     "5,000 streams: time from the enqueue : the model's, p50": ("<=", 1.5),
     "5,000 streams: script calls per chunk": ("<=", 0.3),
     "memory top five, by words - plain, points": (">=", 0.1),
     "memory top five, with the embedder - plain, points": (">=", 0.1),
-    "import coordq, ms": ("<=", 150),
-    "coordq --help, ms": ("<=", 300),
-    "build and submit a fan of 100 x 100, s": ("<=", 2),
-    "build and submit a chain of 10,000, s": ("<=", 2),
-    "a fan of 100 x 100: scripts' time added : plain": ("<=", 1.5),
-    "a chain of 10,000: scripts' time added : plain": ("<=", 1.5),
-    "join: per parent, 10,000 : 1,000": ("<=", 1.3),
     "end to end: claim, assign, notify, remember, p95, ms": ("<=", 50),
     "durability: enqueue, on : off": ("<=", 2),
     "durability: drain, on : off": ("<=", 2),
     "durability: step, on : off": ("<=", 2),
     "durability: round trip, on : off": ("<=", 2),
-    "steps: last 100 : first 100 of 1,000": ("<=", 1.2),
     "workspace: tool that changes one file : bare walk": ("<=", 3),
     "workspace: tool that changes nothing : bare walk": ("<=", 3),
     "workspace: model call, with : without": ("<=", 1.3),
-    "output: emit to reader, p99, ms": ("<=", 10),
-    "chain, step to step p50, ms": ("<=", 5),
-    "chain, step to step p99, ms": ("<=", 50),
-    "bus: publish in batches /s": (">=", 30_000),
-    "bus: publish : raw XADD": (">=", 0.6),
-    "bus: taken and acknowledged, 2 processes /s": (">=", 15_000),
-    "bus: taken and acknowledged : raw XREADGROUP": (">=", 0.6),
-    "bus: publish to receive at 1,000 /s, p50, ms": ("<=", 2),
-    "bus: publish to receive at 1,000 /s, p99, ms": ("<=", 20),
-    "bus: mesh, per message, 100 : 2": ("<=", 2),
     "bus: overflow, lost of what was published": ("<=", 0),
     "bus: overflow, Redis memory : bound": ("<=", 1),
     "bus: overflow, critical p99, ms": ("<=", 100),
-    "listeners: handled, 2 processes /s": (">=", 15_000),
-    "listeners: publish to handler at 1,000 /s, p50, ms": ("<=", 2),
-    "listeners: publish to handler at 1,000 /s, p99, ms": ("<=", 20),
-    "listeners: idle worker, Redis commands /s": ("<=", 5),
-    "listeners: idle worker, % of a core": ("<=", 1),
     **{
         f"elections, etcd, {figure}": ("<=", goal)
         for figure, goal in {
@@ -108,8 +75,6 @@ GOALS: Mapping[str, tuple[str, float]] = {
         for items in ("100", "10,000")
         for unit, goal in {"bytes": 200, "% of the full state": 10}.items()
     },
-    "plans, 10,000 items: open, ms": ("<=", 100),
-    "plans, 10,000 items: open, 2,500 deltas after a trim, ms": ("<=", 100),
     **{
         f"plans, 1,000,000 edits: {part}, peak, second : first half": ("<=", 1.2)
         for part in ("stream", "snapshot", "stored conflicts", "process")
@@ -219,7 +184,7 @@ def describe_machine(redis_version: str) -> dict[str, Any]:
 
 
 def describe_conditions(redis_version: str, reps: int) -> dict[str, Any]:
-    """How the figures of `run.py bench` are taken."""
+    """How the figures of `run.py measure` are taken."""
     return {
         **describe_machine(redis_version),
         "repetitions": reps,

@@ -8,17 +8,12 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks import (
-    bus,
+    bus_overflow,
     cluster,
     durability,
-    flows,
     instructions,
-    listeners,
     report,
     routing,
-    scaling,
-    sessions,
-    startup,
     tasks,
     time_to_agent,
 )
@@ -33,11 +28,8 @@ from benchmarks.coordination import (
 from benchmarks.processes import require_modules
 from benchmarks.realistic import (
     idle_fleet,
-    long_run,
     network,
-    plan_run,
     streams,
-    task_costs,
     token_limit,
 )
 from benchmarks.redis_server import BenchmarkServer
@@ -48,30 +40,19 @@ from benchmarks.state import (
     memory,
     memory_quality,
     plans,
-    steps,
     workspace,
 )
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
-    "enqueue": tasks.enqueue_one,
-    "async": tasks.enqueue_async,
     "bulk": tasks.enqueue_bulk,
-    "drain": lambda server: tasks.drain(server, 1),
-    "drain2": lambda server: tasks.drain(server, 2),
-    "latency": tasks.round_trip,
     "idle": idle_fleet.idle,
     "spread": idle_fleet.spread,
-    "worker-cpu": task_costs.worker_cpu,
-    "kinds": task_costs.kinds,
     "network": network.network,
-    "long-run": long_run.long_run,
     "streams": lambda server: streams.many_streams(server, 1_000),
     "streams-5000": lambda server: streams.many_streams(server, 5_000),
     "token-limit": token_limit.token_limit,
     "answers": streams.answers,
-    "startup": startup.startup,
-    "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
     "durability": lambda _: durability.durability(),
     "gossip": lambda _: gossip.convergence(),
@@ -79,8 +60,6 @@ STEPS: dict[str, Step] = {
     "gossip-false-deaths": lambda _: gossip.false_deaths(),
     "clocks": lambda _: clocks.clocks(),
     "claims": claims.claims,
-    "flows": flows.flows,
-    "steps": lambda _: steps.steps(),
     "workspace": lambda _: workspace.workspace(),
     "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
@@ -91,11 +70,8 @@ STEPS: dict[str, Step] = {
     "time-to-agent": time_to_agent.time_to_agent,
     "end-to-end": end_to_end.end_to_end,
     "verdicts": verdicts.verdicts,
-    "bus": bus.bus,
-    "listeners": listeners.listeners,
-    "sessions": sessions.sessions,
+    "bus-overflow": bus_overflow.overflow,
     "plans": plans.plans,
-    "plan-run": plan_run.plan_run,
     "plan-conflicts": plans.conflicts,
     "plan-million": plans.million_edits,
     "elections": lambda _: elections.elections(),
@@ -103,59 +79,26 @@ STEPS: dict[str, Step] = {
     "overhead": overhead.overhead,
     "thousand-agents": thousand_agents.thousand_agents,
 }
-ONCE = (
-    *("idle", "spread", "network", "long-run", "streams", "streams-5000", "token-limit"),
-    "clocks",
-    "claims",
-    "gossip",
-    "gossip-1000",
-    "gossip-false-deaths",
-    *("plans", "plan-run", "plan-conflicts", "plan-million"),
-    "end-to-end",
-    "elections",
-    "verdicts",
-    *("memory", "memory-million", "memory-postgres", "memory-quality"),
-    "consensus",
-    "instructions",
-    "overhead",
-    "thousand-agents",
-)
-"""These take long or repeat what they measure, so by default they run once."""
-LONG = (
-    *ONCE,
-    "answers",
-    "time-to-agent",
-    *("scale", "cluster", "flows", "routing", "bus"),
-    "durability",
-    "listeners",
-    "sessions",
-    "steps",
-    "workspace",
-)
-"""These run only when they are named."""
-USUAL = tuple(name for name in STEPS if name not in LONG)
+REPEATED = ("bulk", "answers", "cluster", "durability", "routing", "time-to-agent", "workspace")
+"""These run five times by default. The others take long, or repeat what they measure."""
 MODULES = {"workspace": "openai", "memory-postgres": "psycopg"}
 """What a benchmark imports, beyond the packages of the quick tests."""
 
 
 def run(
-    only: Sequence[str] = (), *, reps: int = 5, out: Path | None = None, against: str | None = None
+    only: Sequence[str], *, reps: int, out: Path | None = None, against: str | None = None
 ) -> bool:
     """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
 
-    `against` is the Python of another checkout, for `startup`, `worker-cpu` and `instructions`.
+    `against` is the Python of another checkout, for `instructions`.
     """
     require_modules(*(MODULES[name] for name in only if name in MODULES))
-    by_name = STEPS | {
-        "startup": lambda server: startup.startup(server, against),
-        "worker-cpu": lambda server: task_costs.worker_cpu(server, against),
-        "instructions": lambda _: instructions.instructions(against),
-    }
+    by_name = STEPS | {"instructions": lambda _: instructions.instructions(against)}
     runs: dict[str, list[float]] = {}
     with BenchmarkServer() as server:
         facts = report.describe_conditions(server.version, reps)
         for turn in range(reps):
-            for name in only or USUAL:
+            for name in only:
                 print(f"{turn + 1}/{reps} {name} ...", file=sys.stderr, flush=True)
                 for figure, value in by_name[name](server).items():
                     runs.setdefault(figure, []).append(value)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -58,16 +58,15 @@ def worker(
     children: int = 1,
     concurrency: int = 100,
     agents: Path = _TARGET,
-    variables: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a tuned worker for the file `agents`, with `variables` in its environment."""
+    """Runs a tuned worker for the file `agents`."""
     process = subprocess.Popen(
         [
             *(sys.executable, "-P", "-m", "coordq", "worker", str(agents), "--url", url),
             *("--processes", str(children), "--concurrency", str(concurrency)),
             *("--log-level", "warning"),
         ],
-        env=process_tree.environment(COORDQ_BENCH_RUN_TIMES=run_times.path, **variables or {}),
+        env=process_tree.environment(COORDQ_BENCH_RUN_TIMES=run_times.path),
         start_new_session=True,
     )
     try:

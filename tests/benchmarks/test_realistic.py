@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from benchmarks import tasks
-from benchmarks.realistic import idle_fleet, long_run, network, streams, task_costs
+from benchmarks.realistic import idle_fleet, network, streams
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 
@@ -21,12 +21,18 @@ def server() -> Iterator[BenchmarkServer]:
         yield server
 
 
-def test_a_long_run_has_figures(server: BenchmarkServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A turn reads its child's result, so less than that would mean that turns were missed."""
-    monkeypatch.setattr(long_run, "LATE", 20)
-    monkeypatch.setattr(long_run, "MEASURED", 3)
-
-    assert long_run.long_run(server)["turn 20: read from Redis, kB"] >= 20
+@pytest.mark.parametrize(
+    ("spans", "most"),
+    [
+        ([], 0),
+        ([(0, 1), (1, 2)], 1),
+        ([(0, 3), (1, 2), (2.5, 4)], 2),
+        ([(0, 9), (1, 9), (2, 9), (3, 4)], 4),
+    ],
+)
+def test_overlapping_periods_are_counted(spans: list[tuple[float, float]], most: int) -> None:
+    """A period that ends when another one starts does not overlap it."""
+    assert streams.most_at_once(spans) == most
 
 
 def test_many_streams_have_figures(
@@ -71,14 +77,3 @@ def test_idle_workers_have_figures(
 
     assert len(idle_fleet.idle(server).keys() & GOALS.keys()) == 4
     assert idle_fleet.spread(server)["2 tasks, 2 idle workers: most on one"] in {1, 2}
-
-
-def test_costs_of_tasks_have_figures(
-    server: BenchmarkServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The worker accepts each setting, and tasks of each kind succeed."""
-    for amount in ("BACKLOG", "TASKS", "LONE_TASKS"):
-        monkeypatch.setattr(task_costs, amount, 20)
-
-    assert len(task_costs.worker_cpu(server)) == 4
-    assert task_costs.kinds(server)["Redis CPU, child : plain"] > 0

@@ -64,7 +64,8 @@ def test_a_python_without_coordq_continues_in_the_checkouts_venv(tmp_path: Path)
     "line",
     [
         "compare-peers --only=coordq --chart=peers.svg",
-        "bench enqueue workspace",
+        "bench",
+        "measure bulk workspace",
         "deploys",
         "mutate",
         "screenshots",

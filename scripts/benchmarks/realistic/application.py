@@ -6,13 +6,11 @@ import asyncio
 import os
 import random
 import time
-from pathlib import Path
 from typing import Final
 
 from coordq import Agent, Context, RateLimited
 from coordq.base import clock
 
-TOOL_S: Final = 0.1
 ANSWER_TOKENS_MAX: Final = 1000
 agent = Agent("realistic")
 
@@ -56,45 +54,8 @@ async def answer(ctx: Context, seconds: float, chunks: int) -> tuple[float, floa
     return began, clock.monotonic()
 
 
-@agent.task
-async def tool(seconds: float) -> str:
-    """Takes its time, and returns 20 kB."""
-    await asyncio.sleep(seconds)
-    return "x" * 20_000
-
-
 async def _think() -> str:
     return "x" * 1_000
-
-
-def _pause(file: str) -> None:
-    """Creates a file, and returns once the benchmark has deleted it."""
-    path = Path(file)
-    path.touch()
-    while path.exists():
-        time.sleep(0.02)
-
-
-async def _turn(ctx: Context, tool_s: float) -> None:
-    await ctx.step("think", _think)
-    await ctx.wait_for(await ctx.spawn(tool, {"seconds": tool_s}))
-
-
-@agent.task
-async def converse(ctx: Context, earlier: int, measured: int, pause_file: str) -> None:
-    """Hurries through the earlier turns, and pauses before and after those that are measured."""
-    for _ in range(earlier):
-        await _turn(ctx, 0)
-    await ctx.step("pause", _pause, pause_file)
-    for _ in range(measured):
-        await _turn(ctx, TOOL_S)
-    await ctx.step("pause", _pause, pause_file)
-
-
-@agent.task
-async def parent(ctx: Context, children: int) -> None:
-    """Spawns children one by one, and waits for all of them."""
-    await ctx.wait_for([await ctx.spawn(echo_async) for _ in range(children)])
 
 
 @agent.task

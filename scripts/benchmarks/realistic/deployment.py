@@ -28,7 +28,6 @@ class ResourceUse:
     worker_cpu_us: float = 0.0
     redis_cpu_us: float = 0.0
     script_calls: float = 0.0
-    bytes_read: float = 0.0
 
 
 class Deployment(ExitStack):
@@ -53,11 +52,9 @@ class Deployment(ExitStack):
             self.url = f"redis://127.0.0.1:{port}/0"
         self.callback(self.processes.kill_all)
 
-    def start_worker(
-        self, *options: str, python: str = sys.executable, agents: str = application.__file__
-    ) -> BenchmarkProcess:
+    def start_worker(self, *options: str, agents: str = application.__file__) -> BenchmarkProcess:
         """Starts a worker that has default settings apart from `options`, and logs to a file."""
-        command = [python, "-P", "-m", "coordq", "worker", agents, *options]
+        command = [sys.executable, "-P", "-m", "coordq", "worker", agents, *options]
         worker = self.processes.start(f"worker-{len(self._workers)}", [*command, "--url", self.url])
         self._workers.append(worker)
         return worker
@@ -97,7 +94,6 @@ class Deployment(ExitStack):
         used.worker_cpu_us = (self._worker_cpu_s() - workers_before_s) / units * 1e6
         used.redis_cpu_us = (after.cpu_s - before.cpu_s) / units * 1e6
         used.script_calls = (after.script_calls - before.script_calls) / units
-        used.bytes_read = (after.bytes_sent - before.bytes_sent) / units
 
     def _worker_cpu_s(self) -> float:
         return sum(tree_cpu_seconds(worker.pid) for worker in self._workers)

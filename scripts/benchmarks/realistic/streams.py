@@ -7,10 +7,9 @@ import random
 from statistics import median
 from typing import Final
 
-from benchmarks.messages import quantile
 from benchmarks.realistic.deployment import TIMEOUT_S, Deployment
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.tasks import Figures
+from benchmarks.tasks import Figures, quantile
 from coordq import AsyncClient, connect_async
 from coordq.base import clock
 

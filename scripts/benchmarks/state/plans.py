@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from multiprocessing.connection import Connection
-from statistics import median, quantiles
+from statistics import quantiles
 from typing import Any
 
 import coordq
@@ -149,8 +149,8 @@ def convergence(url: str, processes: int, replicas_each: int, edits: int) -> Fig
     return {f"{title}: last edit to one state, s": seconds, f"{title}: hashes": len(digests)}
 
 
-def sizes(url: str, items: int, history: int = 2500) -> Figures:
-    """The bytes of an edit, and the time to open and read one item: trimmed, and with a history."""
+def sizes(url: str, items: int) -> Figures:
+    """The bytes of an edit, also as a share of the whole plan."""
     name = f"size-{items}"
     title = f"plans, {items:,} items"
     with coordq.connect(url) as client:
@@ -159,27 +159,15 @@ def sizes(url: str, items: int, history: int = 2500) -> Figures:
             plan.sync()
             return next(info.stored_bytes for info in client.plans.list() if info.name == name)
 
-        def open_ms() -> float:
-            began = clock.monotonic()
-            with client.plans.open(name, me="bob") as opened:
-                opened["t1"].to_dict()
-                return 1000 * (clock.monotonic() - began)
-
         _fill(plan := client.plans.open(name, me="ada"), items)
         full = stored_bytes()
         plan["t1"].update(status="done")
         delta = stored_bytes() - full
-        figures = {
+        plan.close()
+        return {
             f"{title}: one-field edit, bytes": delta,
             f"{title}: one-field edit, % of the full state": 100 * delta / full,
-            f"{title}: open, ms": median(open_ms() for _ in range(5)),
         }
-        for number in range(history):
-            plan[f"t{number % items}"].update(assignee=f"a{number}")
-            plan.sync()
-        plan.close()
-        later = median(open_ms() for _ in range(5))
-        return figures | {f"{title}: open, {history:,} deltas after a trim, ms": later}
 
 
 def size_after_concurrent(url: str, writers: int) -> Figures:

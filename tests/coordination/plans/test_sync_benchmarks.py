@@ -15,7 +15,7 @@ def test_the_benchmarks_run(redis_url: str, namespace: str) -> None:
     url = f"{redis_url}?ns={namespace}"
 
     figures = plans.latency(url, 3) | plans.convergence(url, 1, 3, 12) | plans.growth(url, 800)
-    figures |= plans.sizes(url, 100, history=3) | plans.conflict_latency(url, 3)
+    figures |= plans.sizes(url, 100) | plans.conflict_latency(url, 3)
     figures |= plans.size_after_concurrent(url, 2)
 
     assert figures["plans, 3 replicas, 12 edits at once: hashes"] == 1
