@@ -471,6 +471,8 @@ def _ms(value: Duration) -> int:
 
 def options_key(options: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns a cache key for `options`. The key is hashable only if all option values are."""
+    if type(limits := options.get("limits")) is list:  # the usual way to name limits
+        options = {**options, "limits": tuple(limits)}
     # Include the values' types in the key. Since 1 == True, the invalid `force=1` would otherwise
     # match the cache entry for `force=True` and skip validation.
     return (*options.items(), *map(type, options.values()))

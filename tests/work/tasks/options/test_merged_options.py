@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Client, Flow
+from coordq.work.tasks.options.model import TaskTemplateCache
 from tests.fixtures.commands import Shell
 
 pytestmark = pytest.mark.integration
@@ -124,3 +125,13 @@ def test_a_common_period_applies_to_the_unique_key_of_each_item(client: Client) 
     first, second = client.tasks.enqueue_many(items, unique_for="1h", on_duplicate="return")
 
     assert first.id != second.id
+
+
+def test_a_list_of_limits_is_encoded_once() -> None:
+    """Equal templates let a bulk enqueue send the options once. The list may change afterwards."""
+    cache, limits = TaskTemplateCache(), ["api"]
+    first = cache.get("job", {"limits": limits})
+
+    assert cache.get("job", {"limits": ["api"]}) is first
+    limits.append("other")
+    assert cache.get("job", {"limits": limits}) is not first
