@@ -50,6 +50,7 @@ local room_left -- Maps each queue name to its remaining capacity, as returned b
 -- fit, so that they cannot overtake the first task.
 local waiting_keys
 local has_ordered_limits
+local orders_by_spec = {} -- Caches what prepare_candidate has found out about a spec line.
 
 -- Resets this module's state, discarding the decisions of earlier `admit` calls. `mode` is the
 -- on_full argument of tasks/enqueue. To shed tasks from a full queue, pass shed_for_room
@@ -69,12 +70,17 @@ local function prepare_candidate(candidate)
   if not string.find(candidate.stored_spec, ' ' .. OPTION.LIMITS .. '=', 1, true) then return end
   has_ordered_limits = has_ordered_limits or redis.call('EXISTS', KEYS[1] .. 'ordered-limits')
   if has_ordered_limits == 0 then return end
-  local keys = find_ordered_keys(candidate.stored_spec)
-  local reason = #keys > 0 and find_order_refusal(candidate.stored_spec, keys)
-  if reason then
-    candidate.refusal = candidate.refusal or ENQUEUED.CANNOT_ORDER .. reason
+  local spec = candidate.stored_spec
+  local order = orders_by_spec[spec]
+  if not order then
+    local keys = find_ordered_keys(spec)
+    order = { key = keys[1], refusal = #keys > 0 and find_order_refusal(spec, keys) }
+    orders_by_spec[spec] = order
+  end
+  if order.refusal then
+    candidate.refusal = candidate.refusal or ENQUEUED.CANNOT_ORDER .. order.refusal
   else
-    candidate.ordered_key = keys[1]
+    candidate.ordered_key = order.key
   end
 end
 

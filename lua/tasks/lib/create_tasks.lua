@@ -275,6 +275,42 @@ local function queue_group(group)
   end
 end
 
+-- Returns whether the tasks of two groups can enter their queue as one group.
+local function are_alike(group, other)
+  return group.spec == other.spec
+    and group.stored_spec == other.stored_spec
+    and group.digest == other.digest
+    and group.delay == other.delay
+    and group.expires_ms == other.expires_ms
+    and group.total_ms == other.total_ms
+end
+
+-- Returns the groups to queue. If task names or ordered keys alternate, each group has one task. So
+-- a group is joined with the last one of its ready list or ordered key, which keeps their order.
+local function join_groups(groups)
+  if #groups == 1 then return groups end
+  local joined, last_in_line = {}, {}
+  for _, group in ipairs(groups) do
+    local list = group.queue .. ' ' .. group.list
+    local line = group.ordered_key or list
+    local last = last_in_line[line]
+    if last and are_alike(group, last) then
+      for _, id in ipairs(group.ids) do
+        last.ids[#last.ids + 1] = id
+      end
+      last.bytes = last.bytes + group.bytes
+      group.ids = {}
+    elseif #group.ids > 0 then
+      last_in_line[list] = nil -- The first task of an ordered key enters the ready list too.
+      last_in_line[line] = group
+      -- A declaration may move the group to any other list.
+      if group.move_to_declared_queue then last_in_line = {} end
+      joined[#joined + 1] = group
+    end
+  end
+  return joined
+end
+
 -- Sets `group.stored_spec` to the queue, task name and options that will be stored. These are what
 -- the client sent, plus any options that a worker has declared but the client did not know yet.
 --
@@ -338,7 +374,7 @@ local function write_groups(groups, mode, room_maker)
   end
   written = true
   if #large_args > 0 then redis.call('MSET', unpack(large_args)) end
-  for _, group in ipairs(groups) do
+  for _, group in ipairs(join_groups(groups)) do
     queue_group(group)
     keep_budgets(group.stored_spec, group.ids)
   end

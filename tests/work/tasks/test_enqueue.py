@@ -252,3 +252,15 @@ def test_each_task_of_a_batch_notifies_its_own_reply_list(shard: ShardClient) ->
         shard.finish_one(held)
 
     assert [shard.execute("LLEN", shard.key(f"reply-list:{name}")) for name in "ab"] == [1, 1]
+
+
+def test_alternating_tasks_keep_their_order_in_each_list(shard: ShardClient) -> None:
+    """Tasks with equal options are queued together, but never ahead of another task of the list."""
+    kinds = [("job", 3), ("other", 3), ("job", 3), ("job", 5), ("other", 3), ("job", 3)]
+    requests = [task_request(name, max_attempts=attempts) for name, attempts in kinds]
+
+    shard.enqueue_requests(requests)
+
+    for name in ("job", "other"):
+        expected = [one.id for one in requests if one.template.spec.name == name]
+        assert [held.id for held in shard.claim(10, served=[name]).claims] == expected
