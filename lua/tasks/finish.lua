@@ -442,11 +442,16 @@ local function commit_all()
   return statuses
 end
 
+local function store_outcomes()
+  local statuses = plain_statuses or commit_all()
+  write_records()
+  if is_loaded(limits) then limits.end_batch() end
+  propagate_completions()
+  return statuses
+end
+
 -- Store the outcomes before claiming, so that the claim sees the tasks that they made ready.
-local statuses = plain_statuses or commit_all()
-write_records()
-if is_loaded(limits) then limits.end_batch() end
-propagate_completions()
+local statuses = store_outcomes()
 
 local granted = is_claiming and find_previous_grant(ARG.claimant, ARG.nonce)
 local more = 0

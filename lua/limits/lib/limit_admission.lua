@@ -56,7 +56,8 @@ local function own_limit(task, limiter)
   return not limit.is_remote and limit
 end
 
--- Returns the limiters of a task that have a limit or are closed.
+-- Returns the limiters of a task that have a limit or are closed. The list also has the field
+-- `has_ordered_key`.
 local function active_limiters(task)
   local all = limits.limiters_of(task)
   local active = active_by_limiters[all]
@@ -65,6 +66,7 @@ local function active_limiters(task)
     for _, limiter in ipairs(all) do
       local limit = limits.get(limiter)
       if limit or limits.closed_until(limiter) then active[#active + 1] = limiter end
+      if limit and limit.is_ordered then active.has_ordered_key = true end
     end
     active_by_limiters[all] = active
   end
@@ -380,10 +382,7 @@ local function refuses_all(limiter, limit)
 end
 
 local function has_ordered_key(task)
-  for limiter in string.gmatch(option(task, OPTION.LIMITS) or '', '[^,]+') do
-    if (limits.get(limiter) or {}).is_ordered then return true end
-  end
-  return false
+  return active_limiters(task).has_ordered_key and option(task, OPTION.LIMITS) ~= nil
 end
 
 -- Returns the task's ordered limiter if that limiter blocks the task, or nil. First adds the task
@@ -409,14 +408,15 @@ end
 local function admit_by_order(task)
   local FILLING_MS = 100
   spend_checks(1)
-  local reason = order.ensure_place(task)
+  local is_first = order.is_first(task)
+  local reason = not is_first and order.ensure_place(task)
   if reason then
     cancelled_ids[task.id] = true
     remove_from_backlog(task)
     end_task(task, STATE.FAILED, reason_json('cannot-order', reason), 'cannot-order')
     return false
   end
-  if order.hold_back(task) then return 'parked' end
+  if not is_first and order.hold_back(task) then return 'parked' end
   if not order.is_older_being_filled(task, admitted) then return true end
   hold_back(task, task.id, (order.find_place(task)), now + FILLING_MS)
   return 'parked'

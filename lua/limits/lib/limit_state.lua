@@ -331,6 +331,7 @@ end
 
 -- Returns both possible ready list entries of a task: the bare ID, and the ID with a timestamp.
 function limits.entries_of(task)
+  if task.since == '0' then return task.id, task.id .. '000000000' end
   return task.id, task.id .. encode_ms(tonumber(task.since))
 end
 

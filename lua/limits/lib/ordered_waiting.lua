@@ -17,6 +17,7 @@ the order again, for tasks that reached a ready list in other ways.
 --- @import add_flag, has_ended, has_flag, load_record, option, remove_flag from tasks/lib/record
 
 local order = {}
+local may_be_filling -- whether ZSET filling-keys may exist; nil until it is first needed
 
 local function first_id(limiter)
   return (read_or_nil('ZRANGE', key('limit-order:', limiter), '0', '0') or {})[1]
@@ -42,6 +43,11 @@ function order.find_place(task)
     if before and (limits.get(limiter) or {}).is_ordered then return limiter, before end
   end
   return nil
+end
+
+-- Returns whether a task has the first place under its ordered limit.
+function order.is_first(task)
+  return has_flag(task, FLAG.HAS_PLACE) and select(2, order.find_place(task)) == 0
 end
 
 -- Makes a ready task wait if other tasks are ahead of it under its ordered limit. Returns true if
@@ -73,6 +79,7 @@ function order.note_filling(task)
   if not can_be_ordered or redis.call('EXISTS', KEYS[1] .. 'ordered-limits') == 0 then return end
   add_places(KEYS[1] .. 'filling-keys', 0, task.id)
   redis.call('PEXPIRE', KEYS[1] .. 'filling-keys', KEPT_MS)
+  may_be_filling = true
 end
 
 -- Returns whether a worker is still computing the limit keys of an older task. That task may turn
@@ -81,6 +88,8 @@ end
 function order.is_older_being_filled(task, admitted)
   local STALE_MAX = 8
   local filling_key = KEYS[1] .. 'filling-keys'
+  if may_be_filling == nil then may_be_filling = redis.call('EXISTS', filling_key) == 1 end
+  if not may_be_filling then return false end
   local oldest = read_or_nil('ZRANGEBYLEX', filling_key, '-', '(' .. task.id, 'LIMIT', 0, STALE_MAX)
   for _, id in ipairs(oldest or {}) do
     local other = admitted[id] or load_record(id)

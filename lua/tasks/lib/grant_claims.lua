@@ -177,13 +177,13 @@ end
 local function pop_entries(queue, list, amount)
   if string.sub(list, -1) == '~' then return fairness.take_turns(queue, list, amount) end
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
-  local entries = redis.call('LPOP', key, amount) or {}
+  local entries = redis.call('LPOP', key, string.format('%d', amount)) or {}
   rank_list(queue, list, #entries == amount and redis.call('LINDEX', key, '0'))
   return entries
 end
 
 -- True if claimed tasks must be checked by limits/lib/limit_admission. read_rare_keys also sets it
--- if tasks are set aside for the caller, and choose_tasks calls take_offers only if it is true.
+-- if tasks are set aside for the caller.
 local limits_exist = false
 local bytes_left = LENGTH.PAGE
 local is_outside_claim = false -- true if an outside agent is claiming, and not a worker
@@ -421,27 +421,22 @@ local function take_share(choice, queues, served, claimant, preference)
   return is_choice_full(choice)
 end
 
--- Checks for rarely used features, normally with a single EXISTS. Returns three booleans:
+-- Checks for rarely used features, normally with a single EXISTS. Returns four booleans:
 -- - whether the shard is read-only
 -- - whether some workers get the first pick of new tasks (agents/lib/claim_preference)
--- - whether there are limits, paused limiters, or tasks set aside for the caller
---   (tasks/lib/reroute)
+-- - whether tasks are set aside for the caller (tasks/lib/reroute)
+-- - whether there are such tasks, limits or paused limiters
 local function read_rare_keys(reroute_key, offers_key, cached_key)
   local root = KEYS[1]
-  local count = redis.call(
-    'EXISTS',
-    root .. 'read-only',
-    root .. 'limits',
-    root .. 'pauses',
-    reroute_key,
-    offers_key,
-    cached_key,
-    root .. 'claim-preference'
-  )
-  if count == 0 then return false, false, false end
-  if redis.call('EXISTS', root .. 'read-only') == 1 then return true, false, false end
+  local rarest =
+    { root .. 'read-only', root .. 'claim-preference', reroute_key, offers_key, cached_key }
+  local count = redis.call('EXISTS', root .. 'limits', root .. 'pauses', unpack(rarest))
+  if count == 0 then return false, false, false, false end
+  local rarest_count = redis.call('EXISTS', unpack(rarest))
+  if rarest_count == 0 then return false, false, false, true end
+  if redis.call('EXISTS', root .. 'read-only') == 1 then return true, false, false, false end
   local preference_count = redis.call('EXISTS', root .. 'claim-preference')
-  return false, preference_count == 1, count > preference_count
+  return false, preference_count == 1, rarest_count > preference_count, count > preference_count
 end
 
 -- Pops the tasks to claim from their ready lists. `next_due` is the time of the next timer, and the
@@ -454,8 +449,9 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local process = string.match(claimant, '^[^:]*')
   local cached_key = KEYS[1] .. 'reroute:' .. process
   is_outside_claim = not is_worker_child(claimant)
-  local is_read_only, has_preference
-  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key, offers_key, cached_key)
+  local is_read_only, has_preference, has_offers
+  is_read_only, has_preference, has_offers, limits_exist =
+    read_rare_keys(reroute_key, offers_key, cached_key)
   local due_or_never = next_due or math.huge
   -- In read-only mode, grant nothing and tell the caller to claim again within a second. The caller
   -- has to poll, because no worker is woken when that mode ends.
@@ -473,7 +469,7 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     entries_left = want + 25,
     lookups_left = 2000, -- How many ready list names the claim may read from the queues' indexes.
   }
-  local has_more_offers = limits_exist and take_offers(choice, cached_key, reroute_key, offers_key)
+  local has_more_offers = has_offers and take_offers(choice, cached_key, reroute_key, offers_key)
   local has_more_listed, held_until = take_share(choice, queues, served, claimant, preference)
   if is_loaded(fairness) then fairness.return_unused_turns() end
   local may_have_more = has_more_listed or has_more_offers

@@ -48,6 +48,19 @@ local function read_plain_outcomes(values, first)
   return members, ids, keys, results
 end
 
+-- Like read_plain_spec, but accepts the limits of a task whose `flags` are all about limits.
+local function read_spec(spec, flags)
+  local OTHER_FLAG = '[^'
+    .. FLAG.HOLDS_PERMITS
+    .. FLAG.EXCLUSIVE
+    .. FLAG.PAID_LIMITS
+    .. FLAG.HAS_PLACE
+    .. ']'
+  if flags == FLAG.NONE then return read_plain_spec(spec) end
+  if string.find(flags, OTHER_FLAG) then return nil end
+  return read_plain_spec((string.gsub(spec, ' ' .. OPTION.LIMITS .. '=[^ ]*', '')))
+end
+
 -- Parses a record into a group: a table of the values that consecutive, similar tasks share.
 -- Returns nil unless the task is in its first run and qualifies for the fast path.
 local function read_plain_group(text, head_start, release, has_room)
@@ -55,18 +68,9 @@ local function read_plain_group(text, head_start, release, has_room)
   -- requires attempt 1 and 0 crashes. It captures the whole match, the start time, the worker, the
   -- reply list, the flags and the spec line.
   local HEAD = '^( 1 0 (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)\n([^\n]+)\n{)'
-  local OTHER_FLAG = '[^'
-    .. FLAG.HOLDS_PERMITS
-    .. FLAG.EXCLUSIVE
-    .. FLAG.PAID_LIMITS
-    .. FLAG.HAS_PLACE
-    .. ']'
   local head, since, worker, reply_to, flags, spec = string.match(text, HEAD, head_start)
   if not head then return nil end
-  local has_limits = flags ~= FLAG.NONE
-  if has_limits and string.find(flags, OTHER_FLAG) then return nil end
-  local plain_spec = has_limits and string.gsub(spec, ' ' .. OPTION.LIMITS .. '=[^ ]*', '') or spec
-  local queue, name, options = read_plain_spec(plain_spec)
+  local queue, name, options = read_spec(spec, flags)
   if not queue then return nil end
 
   -- This is result_ttl_ms of tasks/lib/expiring_record, for a task without steps.
@@ -101,8 +105,8 @@ local function read_plain_group(text, head_start, release, has_room)
     keeps_values = has_room and not ttl_s,
     mark_gone = mark_short_lived,
     size = 0,
-    limit_flags = has_limits and flags,
-    options = has_limits and string.sub(spec, #queue + #name + 2),
+    flags = flags,
+    spec = spec,
     reply_to = reply_to,
     messages = reply_to ~= '-' and {},
     -- The following fields let the group be passed to add_event in place of a task.
@@ -143,24 +147,28 @@ local function group_plain_claims(members, texts, release, kept_bytes)
   return groups, head_ends
 end
 
--- Frees a task's permits, and its place under an ordered limit.
-local function leave_limits(id, group)
+-- Frees the permits of a group's tasks, and their places under an ordered limit. The group ends
+-- with ids[last].
+local function leave_limits(group, ids, last)
   local task = {
-    id = id,
     state = STATE.RUNNING,
     version = 2,
-    flags = group.limit_flags,
     queue = group.queue,
     name = group.name,
-    options = group.options,
+    options = string.sub(group.spec, #group.queue + #group.name + 2),
   }
   limits.begin_batch()
-  limits.release(task)
-  if task.flags == FLAG.HAS_PLACE then order.leave(task) end
+  for i = last - group.size + 1, last do
+    task.id = ids[i]
+    task.flags = group.flags
+    limits.release(task)
+    if task.flags == FLAG.HAS_PLACE then order.leave(task) end
+  end
 end
 
 -- Does what is needed only once for a group, after its records are stored.
-local function report_plain_group(group, release)
+local function report_plain_group(group, release, ids, last)
+  if group.flags ~= FLAG.NONE then leave_limits(group, ids, last) end
   if group.messages then notify_reply_lists(group.reply_to, group.messages) end
   if group.spare_results then
     list_spare('results', table.concat(group.spare_results, ' '), tonumber(group.ttl_ms))
@@ -211,14 +219,13 @@ local function finish_plain(values, first, release)
       group.spare_results = group.spare_results or {}
       table.insert(group.spare_results, ids[i])
     end
-    if group.limit_flags then leave_limits(ids[i], group) end
     if group.mark_gone then group.mark_gone(ids[i], fence) end
     if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
     group.fence = fence
     add_event(ids[i], 'succeeded', group, '')
     add_to_history(group.summary, ids[i])
     local is_last_of_group = group ~= groups[i + 1]
-    if is_last_of_group then report_plain_group(group, release) end
+    if is_last_of_group then report_plain_group(group, release, ids, i) end
     statuses[i] = 'ok'
   end
   if kept_bytes > 0 then keep_results(table.concat(kept_ids), kept_bytes) end

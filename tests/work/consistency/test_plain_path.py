@@ -19,6 +19,7 @@ from coordq.base import clock
 from coordq.base.ids import new_id
 from coordq.engine import keys, scripts
 from coordq.engine.call import Call
+from coordq.engine.codes import LIMIT_POLICY
 from coordq.work.tasks.calls import cancel, claim, enqueue, finish
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -50,6 +51,7 @@ OPTIONS: list[dict[str, Any]] = [
     {"total_timeout": 60},
     {"unique": "key"},
     {"args": {"text": "x" * 3000}},
+    {"limits": ["unused"]},
 ]
 OUTCOMES = [
     *[("succeeded", b"1")] * 12,
@@ -213,9 +215,11 @@ class BothPaths:
             for root in self._roots:
                 self.redis.evalsha(sha, 1, root, "default", paused, *unchanged, 1, "", f"n{paused}")
 
-    def limit(self, name: str) -> None:
+    def limit(self, name: str, definition: str = "0 0 0 b 2 q 0 0") -> None:
         for root in self._roots:
-            self.redis.hset(f"{root}limits", name, '0 0 0 b 2 q 0 0 {"concurrency":2}')
+            self.redis.hset(f"{root}limits", name, f"{definition} {{}}")
+            if f" {LIMIT_POLICY.ORDERED} " in definition:
+                self.redis.sadd(f"{root}ordered-limits", name)
 
     def toggle_read_only(self) -> None:
         for root in self._roots:
@@ -308,6 +312,22 @@ def test_a_wrong_order_of_turns_is_found(connection: redis.Redis, fault: str) ->
 
     with pytest.raises(AssertionError):
         both.play(*MIXED_BACKLOG * 2, ("claim", 64))
+
+
+@pytest.mark.parametrize(
+    "definition",
+    ["0 0 0 b 4 q 0 0", "0 0 0 b 1 q 0 0", "0 0 0 b 1 r 0 0", "900 54000000000 900 b 0 q 0 0"],
+    ids=["concurrency", "exclusive", "ordered", "rate"],
+)
+def test_the_fast_path_releases_limits(connection: redis.Redis, definition: str) -> None:
+    """It stores the outcomes, which the fault shows, and the general path wakes the next tasks."""
+    keyed = [("enqueue", {"limits": [f"api:{key}"], "reply_to": "m"}, 3) for key in "abab"]
+    calls = [("limit", "api", definition), *keyed, ("claim", 8), ("finish", OUTCOMES[0], 8, 8)]
+
+    BothPaths(connection).play(*calls, ("finish", OUTCOMES[0], 2, 0))
+
+    with pytest.raises(AssertionError):
+        BothPaths(connection, ("'s3 ' .. fence", "'s4 ' .. fence")).play(*calls)
 
 
 def test_a_resumed_queue_uses_the_fast_path_again(connection: redis.Redis) -> None:

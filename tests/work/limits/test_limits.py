@@ -464,3 +464,35 @@ def test_a_reported_cost_is_booked_only_where_there_is_a_quota(shard: ShardClien
     shard.finish(TaskOutcome("succeeded", held.id, held.fence, b"1", units=7))
 
     assert [get_limit(shard, name).spent for name in ("api", "permits")] == [7, 0]
+
+
+# -- batches -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("want", [0, 1, 4, 10])
+def test_a_batch_wakes_one_task_for_each_permit(shard: ShardClient, want: int) -> None:
+    """Workers are woken for the tasks that the call does not claim itself, or one for the timer."""
+    set_limit(shard, "openai", concurrency=4)
+    waiting = enqueue_limited(shard, 10, "openai")[4:]
+    outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in shard.claim(10).claims]
+    markers = f"{shard.root}marker:default:job"
+    shard.execute("DEL", markers)
+
+    done = shard.finish(*outcomes, then=claim_request(want) if want else None)
+
+    assert ids_of(done.claimed.claims) == waiting[: min(want, 4)]
+    assert shard.execute("ZCARD", markers) == max(1, 4 - want)
+    assert get_limit(shard, "openai").waiting == 2
+
+
+def test_tasks_of_several_keys_return_to_their_list_by_age(shard: ShardClient) -> None:
+    """They go before a younger task that is already in the list."""
+    set_limit(shard, "user", concurrency=2)
+    ids = [shard.enqueue(limits=[f"user:{number % 3}"]) for number in range(12)]
+    outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in shard.claim(12).claims]
+    younger = shard.enqueue()
+
+    shard.finish(*outcomes[:1])
+    shard.finish(*reversed(outcomes[1:]))
+
+    assert ids_of(shard.claim(12).claims) == [*ids[6:], younger]
