@@ -70,14 +70,15 @@ coordq/fleet/bus/calls/receive.py builds the arguments and parses the reply by p
 --- @import set_work_left, spend_work, work_left from lib/work
 --- @import release_messages, stream_key from bus/lib/acknowledge
 --- @import continue_announcement from bus/lib/announcement
---- @import is_session, parse_numbers, size_of, write_channels from bus/lib/channel
+--- @import parse_numbers, size_of, write_channels from bus/lib/channel
 --- @import read_events from bus/lib/event_messages
 --- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
 --- @import write_counters from bus/lib/group
 --- @import find_idle_groups from bus/lib/idle_groups
+--- @import is_session from bus/lib/is_session
 --- @import add_expiring_marker from bus/lib/listener_delivery
 --- @import read_unread from bus/lib/read_unread
---- @import refresh, routes_with_messages from bus/lib/receiver
+--- @import line_reader, refresh, routes_with_messages from bus/lib/receiver
 --- @import read_deferred, redeliver_due, release_previous, repeat_reply from bus/lib/redelivery
 --- @import return_message from bus/lib/redelivery
 --- @import select_groups from bus/lib/select_groups
@@ -196,21 +197,18 @@ end
 -- Prepares to read from the named consumer groups. Returns a state table for each existing group
 -- (an "inbox", see bus/lib/receiver), the names of the groups that do not exist, and whether any
 -- group was left out. With `skips_idle`, a worker's idle groups may be left out.
-local function open_inboxes(receiver, group_names, skips_idle)
+local function open_inboxes(receiver, names, skips_idle)
   local WANT_MAX = 500
   local PREFETCH_MS = 100
   local inboxes = {}
   local missing = {}
-  local names = {}
-  for name in string.gmatch(group_names, '[^ ]+') do
-    names[#names + 1] = name
-  end
-  local idle = skips_idle and receiver.is_worker and find_idle_groups(names) or {}
-  local next_limits = string.gmatch(receiver.limits, '\n(%d+)([^\n]*)')
-  for _, name in ipairs(names) do
+  local idle = skips_idle and receiver.is_worker and find_idle_groups(names, receiver.likely_group)
+    or {}
+  local line_of = line_reader(receiver.limits)
+  for nth, name in ipairs(names) do
     local settings = not idle[name] and get_group_settings(name)
-    local want, route_limits = next_limits()
     if settings then
+      local want, route_limits = string.match(line_of(nth), '(%d+)(.*)')
       if receiver.prefetches then settings.visibility = settings.visibility + PREFETCH_MS end
       inboxes[#inboxes + 1] = {
         name = name,
@@ -324,7 +322,7 @@ local function receive_all(receiver, inboxes, has_other_groups)
   if #busy > 0 then receive_by_priority(receiver, busy) end
   if #receiver.receipts > 1 then
     local key = KEYS[1] .. 'bus:last-receive:' .. receiver.consumer
-    redis.call('SET', key, table.concat(receiver.receipts, '\n'), 'PX', REPEAT.WINDOW_MS)
+    redis.call('SET', key, table.concat(receiver.receipts, '\n'), 'PX', 'REPEAT.WINDOW_MS')
   end
   return more
 end
@@ -359,11 +357,26 @@ local function make_reply(receiver, inboxes, missing, due, more)
   return { '', receiver.batches, next_due_ms, more and 1 or 0, missing }
 end
 
+local function split_names(text)
+  local names = {}
+  for name in string.gmatch(text, '[^ ]+') do
+    names[#names + 1] = name
+  end
+  return names
+end
+
+-- Returns the group that most likely has messages: the one whose messages the consumer settles, or
+-- else the first. A worker names the group first that has woken it.
+local function find_likely_group(names)
+  return ARGV[ARG_INDEX.settlements + 1] or names[1]
+end
+
 local GROUPS_MAX = 40
 local cursor = table.remove(ARGV)
-local group_names, interrupt, limits = string.match(ARG.groups, '^([^\n]*)\n?(%d?)(.*)$')
-local _, separators = string.gsub(group_names, ' ', '')
-local has_many_groups = separators >= GROUPS_MAX
+local group_names, interrupt, limits_at = string.match(ARG.groups, '^([^\n]*)\n?(%d?)()')
+local limits = string.sub(ARG.groups, limits_at)
+local all_names = split_names(group_names)
+local has_many_groups = #all_names > GROUPS_MAX
 local mode = string.sub(ARG.join, 2)
 local receiver = {
   consumer = ARG.consumer,
@@ -373,6 +386,7 @@ local receiver = {
   hold_ms = tonumber(mode) or 0,
   is_worker = interrupt ~= '',
   limits = limits,
+  likely_group = find_likely_group(all_names),
   batches = {},
   receipts = { ARG.nonce },
 }
@@ -383,7 +397,7 @@ local receipts = redis.call('GET', KEYS[1] .. 'bus:last-receive:' .. ARG.consume
 if receipts and string.match(receipts, '^[^\n]+') == ARG.nonce then
   repeat_reply(receiver, receipts)
   if has_many_groups then return make_reply(receiver, {}, {}, nil, true) end
-  local inboxes, missing = open_inboxes(receiver, group_names)
+  local inboxes, missing = open_inboxes(receiver, all_names)
   return make_reply(receiver, inboxes, missing, nil, receiver.is_worker)
 end
 
@@ -391,7 +405,7 @@ end
 -- groups, it then selects the most urgent ones. Each phase may take several calls, and only the
 -- second has a JSON cursor.
 local is_selecting = string.sub(cursor, 1, 1) == '{'
-local selection = { names = group_names, limits = limits }
+local selection = { names = all_names, limits = limits }
 if not is_selecting then
   cursor = settle_all(receiver, cursor)
   is_selecting = cursor == ''
@@ -405,7 +419,7 @@ if has_many_groups and is_selecting then
       release_previous(receiver, group)
     end
   end
-  cursor, selection = select_urgent_groups(group_names, limits, cursor, GROUPS_MAX, on_join)
+  cursor, selection = select_urgent_groups(receiver, all_names, cursor, GROUPS_MAX, on_join)
 end
 if cursor ~= '' then
   wake_for_unblocked()

@@ -12,8 +12,9 @@ ARGV[3]  action    "spare"   deletes the message unless a consumer holds it
 Returns  1 if a consumer held the message, else 0
 ]]
 --- @import release_messages, stream_key from bus/lib/acknowledge
---- @import ENTRY_BYTES, is_session, load_channel, size_of, write_channels from bus/lib/channel
+--- @import ENTRY_BYTES, load_channel, size_of, write_channels from bus/lib/channel
 --- @import change_done from bus/lib/done_counters
+--- @import is_session from bus/lib/is_session
 --- @import find_holder from bus/lib/pending_entry
 --- @import unread_groups from bus/lib/unread_groups
 

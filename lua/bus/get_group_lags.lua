@@ -17,8 +17,8 @@ channel, and the age for that priority. A group without a lag has no row.
 ]]
 --- @import now from lib/clock
 --- @import read_cursor, scan_members from lib/pages
---- @import is_session from bus/lib/channel
 --- @import get_group_settings from bus/lib/group
+--- @import is_session from bus/lib/is_session
 --- @import channel_lag, event_lag, session_lag from bus/lib/lag
 
 local state = read_cursor(ARG.cursor)

@@ -15,7 +15,7 @@ Returns  {is_busy, last, deleted_ms, state, flow}
          flow        the state of the flow that has the job's ID, or ""
 ]]
 --- @import now from lib/clock
---- @import is_session from bus/lib/channel
+--- @import is_session from bus/lib/is_session
 --- @import load_log from jobs/lib/log
 --- @import participants_of from sessions/lib/session
 --- @import is_unfinished, load_state from tasks/lib/record

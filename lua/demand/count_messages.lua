@@ -15,9 +15,10 @@ low for a group that is behind on very many channels.
 ]]
 --- @import now from lib/clock
 --- @import spend_work, work_left from lib/work
---- @import is_session, load_channel from bus/lib/channel
+--- @import load_channel from bus/lib/channel
 --- @import read_lags from bus/lib/done_counters
 --- @import get_group_settings from bus/lib/group
+--- @import is_session from bus/lib/is_session
 
 local STREAMS_MAX = 50
 

@@ -185,7 +185,7 @@ BUGS: Final = {
         "now + hold_ms",
         "now + (is_session(stream) and 1 or hold_ms)",
         frozenset({"concurrent"}),
-        "is_session from bus/lib/channel",
+        "is_session from bus/lib/is_session",
     ),
     "extension-counts": PlantedBug(
         "lua/bus/extend_visibility.lua",

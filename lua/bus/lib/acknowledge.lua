@@ -8,10 +8,11 @@ This module searches message headers for a reply address, so it depends on the h
 coordq/fleet/bus/model.py.
 ]]
 --- @import spend_work from lib/work
---- @import is_session, remove_acknowledged, size_of from bus/lib/channel
+--- @import remove_acknowledged, size_of from bus/lib/channel
 --- @import add_dead_letter from bus/lib/dead_letter_message
 --- @import log_deliveries from bus/lib/delivery_log
 --- @import get_group_settings, mark_unread from bus/lib/group
+--- @import is_session from bus/lib/is_session
 --- @import load_session, record_failed_speaker from sessions/lib/session
 --- @import record_if_question_failed from sessions/lib/session
 
@@ -40,7 +41,7 @@ end
 -- Returns whether a group may have a turn to read after `id`. Usually there is no later turn, or
 -- only the group's own answer, and then no consumer needs to be woken.
 local function may_have_next_turn(group, stream, id)
-  local later = redis.pcall('XRANGE', stream_key(stream), '(' .. id, '+', 'COUNT', 2)
+  local later = redis.pcall('XRANGE', stream_key(stream), '(' .. id, '+', 'COUNT', '2')
   if #later > 1 or #later == 1 and is_addressed_to(group, later[1][2]) then return true end
   -- If the session was resumed while the group held this turn, earlier ones are unread again.
   local session_key = KEYS[1] .. 'bus:session:' .. string.sub(stream, 3)

@@ -30,6 +30,7 @@ load_channel reads a channel once per call. Code that changes its counters must 
 ]]
 --- @import now from lib/clock
 --- @import work_left from lib/work
+--- @import is_session from bus/lib/is_session
 
 local ENTRY_BYTES = 100 -- The overhead that is counted for each entry.
 local channels = {}
@@ -116,11 +117,6 @@ local function record_read(group, stream, entries)
   if #entries == 0 then return end
   local field = 'read:' .. string.sub(stream, 1, 1) .. group
   redis.call('HSET', KEYS[1] .. 'bus:ch:' .. string.sub(stream, 2), field, entries[#entries][1])
-end
-
--- Whether a stream holds the turns of a session, which are kept as long as the session.
-local function is_session(stream)
-  return string.sub(stream, 2, 2) == CHANNEL.SESSION
 end
 
 local function parse_numbers(text)
@@ -298,7 +294,6 @@ return {
   mark_full = mark_full,
   read_limit = read_limit,
   record_read = record_read,
-  is_session = is_session,
   parse_numbers = parse_numbers,
   remove_acknowledged = remove_acknowledged,
   set_pending_acks = set_pending_acks,

@@ -25,6 +25,7 @@ HASH bus:g:<group> has the counters taken, handled, again (redelivered), nacked,
 coordq/fleet/bus/calls/consumer_group.py builds and parses a group's settings by position.
 ]]
 --- @import now_us from lib/clock
+--- @import is_session from bus/lib/is_session
 
 -- The base score of each message priority in ZSET bus:unread-index:<group>. A time in microseconds
 -- is added to it. That time is below 2 ^ 51, so the priorities never overlap.
@@ -71,7 +72,7 @@ end
 
 -- Returns whether a stream is a session in which the group has a turn that is not settled yet.
 local function has_pending_turn(group, stream)
-  if string.sub(stream, 2, 2) ~= CHANNEL.SESSION then return false end
+  if not is_session(stream) then return false end
   local pending = redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)
   return not pending.err and pending[1] > 0
 end

@@ -13,16 +13,21 @@ local function exists_without_events(stored_settings)
 end
 
 -- Returns a set of idle groups among `names`, a list of at most a few hundred. The set may lack an
--- idle group, because the search stops wherever reading the groups is about as cheap.
-local function find_idle_groups(names)
+-- idle group, because the search stops wherever reading the groups is about as cheap. The search
+-- is not needed if only the group called `likely` has work.
+local function find_idle_groups(names, likely)
   local GROUPS_MIN = 3
   local idle = {}
   if #names < GROUPS_MIN then return idle end
   local stored_settings = redis.call('HMGET', KEYS[1] .. 'bus:groups', unpack(names))
+  local unread_prefix, in_flight_prefix =
+    KEYS[1] .. 'bus:unread-index:', KEYS[1] .. 'bus:in-flight:'
   local keys = {}
-  for i, name in ipairs(names) do
-    keys[2 * i - 1] = KEYS[1] .. 'bus:unread-index:' .. name
-    keys[2 * i] = KEYS[1] .. 'bus:in-flight:' .. name
+  local likely_at
+  for i = 1, #names do
+    local name = names[i]
+    keys[2 * i - 1], keys[2 * i] = unread_prefix .. name, in_flight_prefix .. name
+    if name == likely then likely_at = i end
   end
 
   local function count_keys(first, last)
@@ -44,8 +49,14 @@ local function find_idle_groups(names)
     end
   end
 
-  search(1, #names, count_keys(1, #names))
+  local existing = count_keys(1, #names)
+  if existing > 0 and likely_at and count_keys(likely_at, likely_at) == existing then
+    search(1, #names, 0)
+    idle[likely] = nil
+  else
+    search(1, #names, existing)
+  end
   return idle
 end
 
-return { exists_without_events = exists_without_events, find_idle_groups = find_idle_groups }
+return { find_idle_groups = find_idle_groups }

@@ -7,8 +7,9 @@ get_group_settings in bus/lib/group.
 --- @import spend_work, work_left from lib/work
 --- @import dead_letter_held, is_addressed_to from bus/lib/acknowledge
 --- @import skip_read_entries from bus/lib/audience
---- @import is_session, read_limit, record_read, size_of from bus/lib/channel
+--- @import read_limit, record_read, size_of from bus/lib/channel
 --- @import change_counter, unread_rank from bus/lib/group
+--- @import is_session from bus/lib/is_session
 --- @import add_batch, hold_entries, is_expired from bus/lib/receiver
 
 -- Returns the new entries that have not expired; the others become dead letters.
@@ -38,8 +39,17 @@ end
 -- zero or one entries, or nil if the work budget runs out first.
 local function next_turn(receiver, group, key)
   while work_left() > 0 do
-    local read =
-      redis.pcall('XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', 1, 'STREAMS', key, '>')
+    local read = redis.pcall(
+      'XREADGROUP',
+      'GROUP',
+      group,
+      receiver.consumer,
+      'COUNT',
+      '1',
+      'STREAMS',
+      key,
+      '>'
+    )
     local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
@@ -60,7 +70,8 @@ local function next_entries(receiver, group, stream, amount)
   return entries
 end
 
--- Delivers new messages of a stream.
+-- Delivers new messages of a stream. Returns true if it is certain that the stream has left the index
+-- of unread streams.
 local function read_stream(receiver, group, settings, stream, amount)
   local key = KEYS[1] .. 'bus:s:' .. stream
   local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
@@ -74,7 +85,7 @@ local function read_stream(receiver, group, settings, stream, amount)
       -- Stop reading this stream for now. It is marked as unread again when the pending entry is
       -- settled.
       redis.call('ZREM', unread_key, stream)
-      return
+      return true
     end
   end
   local entries
@@ -88,16 +99,21 @@ local function read_stream(receiver, group, settings, stream, amount)
   local is_exhausted = #entries < amount
   entries = skip_broadcasts_for_others(group, stream, entries)
   -- An ordered stream or a session has nothing more to deliver until this entry is settled.
-  if is_exhausted or (is_one_at_a_time and #entries > 0) then
+  local is_done = is_exhausted or (is_one_at_a_time and #entries > 0)
+  if is_done then
     redis.call('ZREM', unread_key, stream)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
   end
+  local read_count = #entries
   entries = drop_expired(group, stream, entries)
-  if #entries == 0 then return end
+  -- Dropping an entry may mark the stream as unread again.
+  is_done = is_done and #entries == read_count
+  if #entries == 0 then return is_done end
   hold_entries(receiver, group, settings, stream, entries)
   add_batch(receiver, group, stream, 1, entries)
   change_counter(group, 'taken', #entries)
+  return is_done
 end
 
 -- Delivers a group's unread messages, taking turns between its streams. `lane_end` is the highest
@@ -111,12 +127,13 @@ local function read_unread(receiver, group, settings, lane_end)
       'ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', '0',
       STREAMS_PER_PAGE
     )
-    if #streams == 0 then return end
+    local is_last_page = #streams < tonumber(STREAMS_PER_PAGE)
     for _, stream in ipairs(streams) do
       if receiver.room <= 0 or work_left() <= 0 then return end
       local amount = #streams > 1 and math.min(receiver.room, ENTRIES_PER_TURN) or receiver.room
-      read_stream(receiver, group, settings, stream, amount)
+      if not read_stream(receiver, group, settings, stream, amount) then is_last_page = false end
     end
+    if is_last_page then return end
   end
 end
 

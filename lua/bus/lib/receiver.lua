@@ -11,6 +11,7 @@ A `receiver` is the state of one call of that script:
   is_worker   whether the consumer is a worker rather than a client's subscription
   limits      how many messages a worker accepts, with a line for each group:
               "\n<want> <route> <want> ..."
+  likely_group  the group that most likely has messages, see bus/lib/idle_groups
   batches     the entries for the reply
   receipts    the call's nonce, then the range of entry IDs in each batch. A retried call rebuilds
               its reply from them
@@ -128,6 +129,18 @@ local function is_expired(fields)
   return false
 end
 
+-- Returns a function that gives the line of a receiver's `limits` for the nth group, or "". Only the
+-- lines that are asked for are copied, since most groups are idle.
+local function line_reader(limits)
+  local starts = { 1 }
+  return function(nth)
+    for at = #starts, nth do
+      starts[at + 1] = string.find(limits, '\n', starts[at] + 1, true) or #limits + 1
+    end
+    return string.sub(limits, starts[nth], starts[nth + 1] - 1)
+  end
+end
+
 -- Reloads a group's most urgent unread stream (`head`) and its next redelivery time (`due`).
 local function refresh(inbox)
   local first_held =
@@ -154,6 +167,7 @@ return {
   add_batch = add_batch,
   hold_entries = hold_entries,
   is_expired = is_expired,
+  line_reader = line_reader,
   refresh = refresh,
   routes_with_messages = routes_with_messages,
 }

@@ -11,9 +11,10 @@ reserved for. See bus/lib/listener_delivery.
 --- @import dead_letter_held, record_dead_turn, release_messages from bus/lib/acknowledge
 --- @import stream_key from bus/lib/acknowledge
 --- @import await_task from bus/lib/await_task
---- @import is_session, size_of from bus/lib/channel
+--- @import size_of from bus/lib/channel
 --- @import log_deliveries from bus/lib/delivery_log
 --- @import LANE_RANK, add_markers, change_counter, get_group_settings from bus/lib/group
+--- @import is_session from bus/lib/is_session
 --- @import add_expiring_marker, deferred_key, extended_until from bus/lib/listener_delivery
 --- @import NOTES_MS, read_note, write_note from bus/lib/listener_delivery
 --- @import find_holder from bus/lib/pending_entry

@@ -13,8 +13,8 @@ search, as JSON:
 --- @import now from lib/clock
 --- @import spend_work, work_left from lib/work
 --- @import add_markers, get_group_settings from bus/lib/group
---- @import exists_without_events, find_idle_groups from bus/lib/idle_groups
---- @import refresh, routes_with_messages from bus/lib/receiver
+--- @import find_idle_groups from bus/lib/idle_groups
+--- @import line_reader, refresh, routes_with_messages from bus/lib/receiver
 
 local CRITICAL = 1
 local OVERDUE = 2
@@ -26,8 +26,8 @@ local ALWAYS = 5
 -- consumer now, returns nil and the time of its next redelivery, if any. `line` says how many of
 -- the group's messages a worker accepts (see `limits` in bus/lib/receiver), or is "".
 local function urgency_of(group, line)
-  local stored_settings = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
-  if not exists_without_events(stored_settings) then return ALWAYS end
+  local settings = get_group_settings(group)
+  if not settings or settings.wants_events then return ALWAYS end
   local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
   local held_key = KEYS[1] .. 'bus:in-flight:' .. group
   if redis.call('EXISTS', unread_key, held_key) == 0 then return nil end
@@ -46,14 +46,6 @@ local function urgency_of(group, line)
   if lane == LANE.LOW then return LOW end
   if lane then return NORMAL end
   return nil, inbox.due
-end
-
-local function list_matches(text, pattern)
-  local matches = {}
-  for match in string.gmatch(text, pattern) do
-    matches[#matches + 1] = match
-  end
-  return matches
 end
 
 -- Skips a group although it has messages. Tells the caller to fetch again, and wakes another
@@ -76,7 +68,7 @@ local function rank_group(state, group, line, groups_max)
 end
 
 -- Sorts groups into state.found by urgency, until the work budget runs out.
-local function rank_groups(state, names, lines, groups_max, on_join)
+local function rank_groups(state, names, line_of, groups_max, on_join, likely_group)
   local GROUPS_PER_SEARCH = 64
   local idle
   local searched_until = 0
@@ -84,29 +76,28 @@ local function rank_groups(state, names, lines, groups_max, on_join)
     local group = names[state.at]
     if state.at > searched_until then
       searched_until = math.min(state.at + GROUPS_PER_SEARCH - 1, #names)
-      idle = find_idle_groups({ unpack(names, state.at, searched_until) })
+      idle = find_idle_groups({ unpack(names, state.at, searched_until) }, likely_group)
     end
     if on_join then
       if get_group_settings(group) then on_join(group) end
       spend_work(5)
     end
-    if not idle[group] then rank_group(state, group, lines[state.at] or '', groups_max) end
+    if not idle[group] then rank_group(state, group, line_of(state.at), groups_max) end
     state.at = state.at + 1
   end
 end
 
 -- Selects the consumer groups with the most urgent messages. If the work budget runs out, returns
 -- only the cursor for the next call. Otherwise returns "" and a table:
---   names, limits  `group_names` and `limits`, reduced to the selected groups
+--   names, limits  `names` and the receiver's `limits`, reduced to the selected groups
 --   due, more      see the header
 -- on_join(group), if given, is called for each existing group.
-local function select_groups(group_names, limits, cursor, groups_max, on_join)
+local function select_groups(receiver, names, cursor, groups_max, on_join)
   local WORK_TO_RECEIVE = 250
   local state = { at = 1, found = { {}, {}, {}, {}, {} } }
   if cursor ~= '' then state = cjson.decode(cursor) end
-  local names = list_matches(group_names, '[^ ]+')
-  local lines = list_matches(limits, '\n[^\n]*')
-  rank_groups(state, names, lines, groups_max, on_join)
+  local line_of = line_reader(receiver.limits)
+  rank_groups(state, names, line_of, groups_max, on_join, receiver.likely_group)
   if state.at <= #names or work_left() < WORK_TO_RECEIVE then return cjson.encode(state) end
   local selected, selected_lines = {}, {}
   for urgency, positions in ipairs(state.found) do
@@ -115,12 +106,12 @@ local function select_groups(group_names, limits, cursor, groups_max, on_join)
         leave_out(state, names[at])
       else
         selected[#selected + 1] = names[at]
-        selected_lines[#selected] = lines[at]
+        selected_lines[#selected] = line_of(at)
       end
     end
   end
   local selection = {
-    names = table.concat(selected, ' '),
+    names = selected,
     limits = table.concat(selected_lines),
     due = state.due,
     more = state.more,

@@ -139,7 +139,7 @@ local function touch_session(session)
     due = math.min(due, session['until'])
   end
   redis.call('ZADD', KEYS[1] .. 'bus:sessions', now_text, session.id)
-  redis.call('ZADD', KEYS[1] .. 'bus:sessions:due', string.format('%.0f', due), session.id)
+  redis.call('ZADD', KEYS[1] .. 'bus:sessions:due', string.format('%d', due), session.id)
 end
 
 -- Adds a turn, and lists it as unread for its recipients.
@@ -147,9 +147,10 @@ local function add_turn(session, speaker, recipients, header, body)
   local stream = session_stream(session.id)
   session.turn = session.turn + 1
   session.bytes = session.bytes + #header + #body
+  local turn = string.format('%d', session.turn)
   -- stylua: ignore
   redis.call(
-    'XADD', KEYS[1] .. 'bus:s:' .. stream, session.turn .. '-0',
+    'XADD', KEYS[1] .. 'bus:s:' .. stream, turn .. '-0',
     ENTRY_FIELD.HEADER, header,
     ENTRY_FIELD.BODY, body,
     ENTRY_FIELD.RECIPIENTS, recipients,
@@ -158,8 +159,8 @@ local function add_turn(session, speaker, recipients, header, body)
   -- stylua: ignore
   redis.call(
     'HSET', KEYS[1] .. 'bus:session:' .. session.id,
-    'turn', session.turn,
-    'bytes', session.bytes
+    'turn', turn,
+    'bytes', string.format('%d', session.bytes)
   )
   touch_session(session)
   if recipients == TO_NOBODY then return end

@@ -227,7 +227,9 @@ class ShardConsumer:
     def _current_limits(self) -> ListenerLimits:
         """Returns each listener's free capacity. The order of the groups rotates for fairness."""
         names = [*self._groups, *self._others_mailboxes]
-        first = self._calls % len(names)
+        # The script needs no search if only the first group has messages.
+        woken = self._wakeup_waiter.take_woken_group()
+        first = names.index(woken) if woken in names else self._calls % len(names)
         return {name: self._room_of(name) for name in names[first:] + names[:first]}
 
     def _must_name_groups(self) -> bool:

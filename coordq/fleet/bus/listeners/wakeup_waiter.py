@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -77,6 +77,7 @@ class WakeupWaiter:
         self._room_of = room_of
         self._ignored: set[str] = set()
         """The sorted sets that BZPOPMIN does not watch, because their group or listener is full."""
+        self._woken_group = ""
         self._on_wakeup = on_wakeup
         self._on_refusal = on_refusal
         self._enabled = asyncio.Event()
@@ -120,6 +121,11 @@ class WakeupWaiter:
         """Pauses waiting for wake-ups. Called when a fetch is about to start."""
         self._enabled.clear()
 
+    def take_woken_group(self) -> str:
+        """Returns the group of the last wake-up once, and then an empty string."""
+        group, self._woken_group = self._woken_group, ""
+        return group
+
     @property
     def ignores_markers(self) -> bool:
         """Whether the waiter has stopped watching a group or listener, because it was full."""
@@ -146,7 +152,7 @@ class WakeupWaiter:
         block_s = EVENTS_EVERY_S if self._reads_events else self._block_s
         while True:
             await self._enabled.wait()
-            watched = [key for key, name in markers.items() if name not in self._ignored]
+            watched = self._watched(markers)
             try:
                 timeout_s = block_s * random.uniform(0.9, 1.0)
                 wakeup = await connection.block(
@@ -161,6 +167,7 @@ class WakeupWaiter:
                         # No message has arrived. The consumer interrupted its own wait, in order to
                         # start a new wait on a different set of keys.
                         continue
+                    self._woken_group = markers[key].partition("|")[0]
                     if not self._has_room(markers[key]):
                         # Put the wake-up back for another consumer.
                         put_back = ("ZADD", key, score, member)
@@ -168,6 +175,11 @@ class WakeupWaiter:
             except CoordqError as error:
                 await self._on_refusal(error)
             self._on_wakeup()
+
+    def _watched(self, markers: dict[bytes, str]) -> Iterable[bytes]:
+        if not self._ignored:
+            return markers
+        return [key for key, name in markers.items() if name not in self._ignored]
 
     def _has_room(self, marker: str) -> bool:
         """Returns whether the consumer has capacity for the messages that `marker` announces.
