@@ -267,6 +267,7 @@ local function receive_from(receiver, inbox, deliver, ...)
   receiver.room = work_left() > 0 and total_room - taken or 0
   inbox.room = inbox.room - taken
   inbox.stale = true
+  if taken > 0 then inbox.has_delivered = true end
 end
 
 -- Delivers a group's messages of one priority (lane). `lane_end` is the upper bound of that lane's
@@ -343,6 +344,20 @@ local function pass_on_rest(receiver, inbox)
   return left_unread or (inbox.room <= 0 and inbox.settings.wants_events)
 end
 
+-- Deletes the wake-ups of the groups that a worker has just emptied. After a message to many of its
+-- groups, each one would otherwise wake it again for nothing.
+local function drop_spent_markers(receiver, inboxes)
+  if not receiver.is_worker or #inboxes < 2 then return end
+  local keys = {}
+  for _, inbox in ipairs(inboxes) do
+    local is_empty = not inbox.head and (inbox.due or math.huge) > now
+    if inbox.has_delivered and is_empty and not inbox.settings.wants_events then
+      keys[#keys + 1] = KEYS[1] .. 'bus:marker:' .. inbox.name
+    end
+  end
+  if #keys > 1 then redis.call('DEL', unpack(keys)) end
+end
+
 -- Builds the script's result. `due` and `more` describe the groups that this call did not read:
 -- when their next redelivery is due, and whether they may have messages now.
 local function make_reply(receiver, inboxes, missing, due, more)
@@ -352,6 +367,7 @@ local function make_reply(receiver, inboxes, missing, due, more)
     if pass_on_rest(receiver, inbox) then more = true end
     if inbox.is_wanted and inbox.due then due = math.min(inbox.due, due or math.huge) end
   end
+  drop_spent_markers(receiver, inboxes)
   local next_due_ms = -1
   if due then next_due_ms = math.max(0, math.floor(due - now)) end
   return { '', receiver.batches, next_due_ms, more and 1 or 0, missing }

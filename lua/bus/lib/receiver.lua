@@ -23,6 +23,7 @@ An `inbox` is the state of one consumer group during that call:
   head          the group's most urgent unread stream, if it has one
   due           the time of the group's next redelivery, if it has messages in flight
   stale         whether `head` and `due` must be read again
+  has_delivered  whether this call has delivered any of the group's messages
 
 bus/lib/listener_delivery explains routes and deferred messages.
 ]]

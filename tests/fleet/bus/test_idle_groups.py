@@ -55,7 +55,8 @@ def test_idle_groups_add_few_commands_to_a_fetch(
             bus.ack(*cost.result.entries)
             return cost.commands
 
-        assert commands(names) <= commands(["g0"]) + 16
+        assert commands(names) <= commands(["g0"]) + 10
+        assert commands(names[::-1]) <= commands(["g0"]) + 18
 
 
 @few_or_many
@@ -66,6 +67,21 @@ def test_a_message_is_found_in_any_group(bus: BusShard, amount: int) -> None:
     for name in names[::2] + names[1::2]:
         bus.publish(name, name)
         assert bodies(fetch(bus, names)) == [name]
+
+
+@pytest.mark.parametrize(("want", "left"), [(9, []), (3, ["g2", "g3"])])
+def test_a_fetch_leaves_no_wakeup_for_an_emptied_group(
+    bus: BusShard, want: int, left: list[str]
+) -> None:
+    """The wake-up of a group stays if the worker had no room to read to its end."""
+    names = new_groups(bus, 4)
+    for name in names:
+        bus.publish(name, name)
+
+    assert bodies(fetch(bus, names, want=want)) == names[:want]
+
+    marked = [name for name in names if bus.execute("EXISTS", keys.marker(bus.root, name))]
+    assert marked == left
 
 
 @few_or_many
