@@ -175,9 +175,9 @@ BUGS: Final = {
         frozenset({"session"}),
     ),
     "concurrent-turns": PlantedBug(
-        "lua/bus/lib/read_unread.lua",
-        "    if pending.err or pending[1] > 0 then\n",
-        "    if pending.err or pending[1] > 0 and not in_session then\n",
+        "lua/bus/lib/group.lua",
+        "  return redis.pcall('XPENDING'",
+        "  return is_session(stream) and 0 or redis.pcall('XPENDING'",
         frozenset({"session"}),
     ),
     "short-visibility": PlantedBug(

@@ -70,11 +70,14 @@ local function add_markers(group, amount)
   redis.call('ZADD', key, unpack(markers, 1, math.min(2 * amount, #markers)))
 end
 
+-- Returns how many entries of a stream a group has not settled yet, or nil if it cannot read it.
+local function count_pending(group, stream)
+  return redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)[1]
+end
+
 -- Returns whether a stream is a session in which the group has a turn that is not settled yet.
 local function has_pending_turn(group, stream)
-  if not is_session(stream) then return false end
-  local pending = redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)
-  return not pending.err and pending[1] > 0
+  return is_session(stream) and (count_pending(group, stream) or 0) > 0
 end
 
 -- Adds a stream to a group's index of streams with unread messages. If the stream was not in the
@@ -107,6 +110,7 @@ return {
   get_group_settings = get_group_settings,
   unread_rank = unread_rank,
   add_markers = add_markers,
+  count_pending = count_pending,
   mark_unread = mark_unread,
   change_counter = change_counter,
   write_counters = write_counters,

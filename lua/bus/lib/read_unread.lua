@@ -8,7 +8,7 @@ get_group_settings in bus/lib/group.
 --- @import dead_letter_held, is_addressed_to from bus/lib/acknowledge
 --- @import skip_read_entries from bus/lib/audience
 --- @import read_limit, record_read, size_of from bus/lib/channel
---- @import change_counter, unread_rank from bus/lib/group
+--- @import change_counter, count_pending, unread_rank from bus/lib/group
 --- @import is_session from bus/lib/is_session
 --- @import add_batch, hold_entries, is_expired from bus/lib/receiver
 
@@ -80,8 +80,7 @@ local function read_stream(receiver, group, settings, stream, amount)
   spend_work(6)
   if is_one_at_a_time then
     amount = 1 -- Deliver one entry at a time, and only if no earlier entry is pending.
-    local pending = redis.pcall('XPENDING', key, group)
-    if pending.err or pending[1] > 0 then
+    if count_pending(group, stream) ~= 0 then
       -- Stop reading this stream for now. It is marked as unread again when the pending entry is
       -- settled.
       redis.call('ZREM', unread_key, stream)
