@@ -450,24 +450,24 @@ local function store_outcomes()
   return statuses
 end
 
--- Store the outcomes before claiming, so that the claim sees the tasks that they made ready.
-local statuses = store_outcomes()
-
-local granted = is_claiming and find_previous_grant(ARG.claimant, ARG.nonce)
-local more = 0
-local next_due, waited_ms
-if not granted and want > 0 then
-  next_due = promote()
+-- Returns the granted tasks, whether more may be ready, the next timer, and a sample of the waits.
+local function claim_next(outcome_count)
+  local repeated = is_claiming and find_previous_grant(ARG.claimant, ARG.nonce)
+  if repeated then return repeated, 0 end
+  -- The tasks that could not be prefetched may be ready.
+  if want == 0 then return {}, is_claiming and 1 or 0 end
+  local due_ms = promote()
   -- Allow the claim fewer limit and tenant checks than usual. The script must stay short, and has
   -- already spent time on storing the outcomes.
-  spend_checks(math.min(16, #statuses))
-  local tasks
-  tasks, more, next_due = choose_tasks(ARG.queues, ARG.served, want, ARG.claimant, next_due)
-  granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
-elseif not granted then
-  granted = {}
-  more = math.min(1, plain_want) -- The tasks that could not be prefetched may be ready.
+  spend_checks(math.min(16, outcome_count))
+  local tasks, more, next_due = choose_tasks(ARG.queues, ARG.served, want, ARG.claimant, due_ms)
+  local granted, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
+  return granted, more, next_due, waited_ms
 end
+
+-- Store the outcomes before claiming, so that the claim sees the tasks that they made ready.
+local statuses = store_outcomes()
+local granted, more, next_due, waited_ms = claim_next(#statuses)
 if is_loaded(woken) then woken.announce() end
 flush_changes()
 local next_due_ms, permit_requests = next_call_hints(next_due, want == 0 or #granted > 0)
