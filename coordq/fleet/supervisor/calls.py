@@ -75,6 +75,8 @@ class LeadershipStatus:
     supervisors: tuple[SupervisorInfo, ...]
     """All supervisors including the leader, least recently seen first."""
     now_ms: int
+    expired: tuple[SupervisorInfo, ...] = ()
+    """The supervisors of the last hour whose registration has expired. Their `info` is empty."""
 
 
 def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> Call[ElectionReply]:
@@ -114,12 +116,14 @@ def get_leader() -> Call[LeadershipStatus]:
     """Returns the current leader and all running supervisors."""
 
     def read(reply: Any) -> LeadershipStatus:
-        fields, flat, now_ms = reply
+        fields, flat, now_ms, flat_expired = reply
         supervisors = tuple(
             SupervisorInfo(name, seen_ms, parse_object(info))
             for name, seen_ms, info in chunks(flat, 3)
         )
-        return LeadershipStatus(_read_leader(fields) if fields else None, supervisors, now_ms)
+        expired = tuple(SupervisorInfo(name, ms, {}) for name, ms in chunks(flat_expired, 2))
+        leader = _read_leader(fields) if fields else None
+        return LeadershipStatus(leader, supervisors, now_ms, expired)
 
     return Call("supervisor/get_leader", 0, (), read)
 

@@ -169,7 +169,7 @@ class LeaderElection:
 
         `coordq doctor` uses that time to detect clock skew.
         """
-        info = {**self._candidate.info, "clock_ms": clock.now_ms()}
+        info = {**self._candidate.info, "clock_ms": clock.now_ms(), "leads": self.term is not None}
         if self.problem:
             info["problem"] = self.problem
         return replace(self._candidate, info=info)

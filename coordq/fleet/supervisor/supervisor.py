@@ -118,6 +118,7 @@ class Supervisor:
             "zone": settings.zone or host,
             "version": coordq.__version__,
             "started_ms": self._started_ms,
+            "lease_ms": settings.lease_ms,
             **self._gossip.info,
             "settings": settings.of_the_leader(),
         }

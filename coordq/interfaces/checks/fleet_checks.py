@@ -124,6 +124,7 @@ def check_supervisors(inspection: Inspection) -> Iterator[CheckFinding]:
     leader = status.leader
     store = status.consensus or ""
     yield from _check_election(store, status.supervisors)
+    yield from _check_standby(status)
     if leader is None and store and status.supervisors:
         message = "none of them is elected, so schedules do not run. See `coordq consensus status`"
         standby = [supervisor.name for supervisor in status.supervisors]
@@ -136,16 +137,30 @@ def check_supervisors(inspection: Inspection) -> Iterator[CheckFinding]:
         )
         yield finding("supervisors", "info", message, leader=None, standby=[])
         return
-    others = [supervisor for supervisor in status.supervisors if supervisor.name != leader.name]
-    standby = [supervisor.name for supervisor in others]
+    standby = [supervisor.name for supervisor in status.standby]
     message = f"{leader.name} leads; {len(standby)} on standby"
     if not standby:
         message += ": none can take over. Run a second one on another machine"
     yield finding(
         "supervisors", "ok", message, leader=leader.name, epoch=leader.epoch, standby=standby
     )
-    yield from _check_settings(leader, others)
+    yield from _check_settings(leader, status.standby)
     yield from _check_clocks(status.supervisors)
+
+
+def _check_standby(status: FleetStatus) -> Iterator[CheckFinding]:
+    """Warns if supervisors have died, and fewer than two are left.
+
+    A fleet that has always had one supervisor, or none, is presumably meant to.
+    """
+    if not status.dead_supervisors or status.supervisors[1:]:
+        return
+    dead = {one.name: _ago(one.last_seen_ms, status.now_ms) for one in status.dead_supervisors}
+    with_times = [f"{name} (last heard {ago})" for name, ago in dead.items()]
+    message = f"dead: {join_names(with_times)}. Start another with `coordq supervisor`"
+    title = "No supervisor is on standby" if status.supervisors else "No supervisor is left"
+    found = finding("standby", "warn", one_line(message), dead=list(dead))
+    yield found.with_title(title).with_link("See the supervisors", "/workers#supervisors")
 
 
 def _check_election(store: str, supervisors: tuple[SupervisorInfo, ...]) -> Iterator[CheckFinding]:

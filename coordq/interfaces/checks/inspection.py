@@ -50,8 +50,7 @@ class Inspection:
     @property
     def live_workers(self) -> list[WorkerView]:
         """The registered workers, excluding dead and unreachable workers."""
-        lost = {worker.name for worker in self.fleet.workers if not worker.health.reachable}
-        return [worker for worker in self.stats.workers if worker.name not in lost]
+        return self.fleet.only_reachable(self.stats.workers)
 
     def on_demand(self, kind: Literal["agents", "queues"]) -> set[str]:
         """Returns the agents or queues whose workers `coordq fleet up` starts on demand."""

@@ -37,7 +37,10 @@ class AsyncWorkersAPI(AsyncAPIBase):
         await self._engine.run(send_worker_command(worker, command))
 
     async def drain(self, name: str) -> None:
-        """Tells a worker to take no new tasks, finish the running ones, and exit."""
+        """Tells a worker to take no new tasks, finish the running ones, and exit.
+
+        Tasks that still run after the worker's `--drain-timeout` are interrupted, and start again.
+        """
         await self._send_command(name, "drain")
 
     async def dump_stacks(self, name: str) -> None:

@@ -333,7 +333,9 @@ class ChildPool:
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects, ran_alone=runs == 1)
             # Record the death of a child, unless it was killed for a timeout or a shutdown.
-            if child.blamed is None:
+            # A draining child exits by itself if it cannot interrupt a sync task.
+            has_drained = self.closing and code == 0 and child.exit_announced
+            if child.blamed is None and not has_drained:
                 event = add_event(0, child.name, "child-crashed", how, is_crash=True)
                 self._background.start(self.call_until_answered(event))
         if child.slots_report:

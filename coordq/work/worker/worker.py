@@ -631,6 +631,7 @@ class Worker:
             lost=self._heartbeat.lost,
             beat_ms=settings.beat_ms,
             lease_ms=settings.lease_ms,
+            drain_ms=round(settings.drain_timeout_s * 1000),
             labels=settings.labels,
             version=coordq.__version__,
             started_ms=self._started_ms,

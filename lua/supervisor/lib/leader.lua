@@ -55,6 +55,7 @@ local function announce_leader(name, epoch)
 end
 
 return {
+  FORGOTTEN_MS = FORGOTTEN_MS,
   get_leader = get_leader,
   list_supervisor = list_supervisor,
   note_leading = note_leading,

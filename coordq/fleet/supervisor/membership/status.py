@@ -7,11 +7,14 @@ from the current heartbeats by the same rules.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields
+from coordq.base.wording import join_names
 from coordq.engine.call import Call, paged
+from coordq.errors import NotFound
 from coordq.fleet.supervisor.calls import Leader, LeadershipStatus, SupervisorInfo
 from coordq.fleet.supervisor.membership.failure_detector import quorum_status
 from coordq.fleet.supervisor.membership.member_list import (
@@ -28,9 +31,9 @@ from coordq.fleet.supervisor.membership.partition import Partition, read_detecto
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
 from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
-from coordq.work.tasks.queues.worker_info import WorkerInfo
+from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 
-WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
+WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "stalled", "suspect", "flapping", "healthy")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,13 @@ class WorkerStatus(JSONFields):
     """The worker's heartbeat interval."""
     since_ms: int
     """When the worker's health last changed, in milliseconds since 1970."""
+    stalled: bool = False
+    """Whether the worker reports that the event loop of one of its processes is blocked."""
+
+    @property
+    def condition(self) -> str:
+        """The worker's health, or `stalled` if only its heartbeats are healthy."""
+        return "stalled" if self.stalled and self.health == "healthy" else self.health.value
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +111,29 @@ class FleetStatus:
     """The leader's latest metrics report, or an empty dict if there is none."""
     consensus: str | None = None
     """The URL of the consensus store, without its password, or None if the fleet uses none."""
+    dead_supervisors: tuple[SupervisorInfo, ...] = ()
+    """The supervisors that went silent in the last hour, without shutting down."""
+
+    @property
+    def standby(self) -> list[SupervisorInfo]:
+        """The running supervisors, apart from the leader."""
+        leader_name = self.leader.name if self.leader else None
+        return [supervisor for supervisor in self.supervisors if supervisor.name != leader_name]
+
+    def only_reachable(self, workers: Iterable[WorkerView]) -> list[WorkerView]:
+        """Leaves out the dead and unreachable workers, which stay registered for a while."""
+        lost = {worker.name for worker in self.workers if not worker.health.reachable}
+        return [worker for worker in workers if worker.name not in lost]
+
+    def find_reachable(self, name: str, workers: Iterable[WorkerView]) -> WorkerView:
+        """Returns the worker with this name. Raises NotFound unless it can receive a command."""
+        live = {worker.name: worker for worker in self.only_reachable(workers)}
+        if name not in live:
+            message = (
+                f"No live worker is called {name!r}; alive: {join_names(list(live)) or 'none'}."
+            )
+            raise NotFound(message, code="worker-not-found", worker=name)
+        return live[name]
 
     @property
     def election_mode(self) -> str:
@@ -112,7 +145,7 @@ class FleetStatus:
         """The number of workers in each health state, per zone."""
         zones: dict[str, Counter[str]] = {}
         for worker in self.workers:
-            zones.setdefault(worker.zone, Counter())[worker.health.value] += 1
+            zones.setdefault(worker.zone, Counter())[worker.condition] += 1
         return {zone: dict(zones[zone]) for zone in sorted(zones)}
 
     def to_json(self) -> dict[str, Any]:
@@ -128,6 +161,10 @@ class FleetStatus:
                     **supervisor.info,
                 }
                 for supervisor in self.supervisors
+            ],
+            "dead_supervisors": [
+                {"name": supervisor.name, "last_seen_ms": supervisor.last_seen_ms}
+                for supervisor in self.dead_supervisors
             ],
             "workers": [worker.to_json() for worker in self.workers],
             "zones": self.zones,
@@ -145,7 +182,7 @@ def least_healthy_first(status: FleetStatus) -> list[WorkerStatus]:
     """Returns the workers, sorted by health, zone and name."""
     return sorted(
         status.workers,
-        key=lambda worker: (WORST_FIRST.index(worker.health.value), worker.zone, worker.name),
+        key=lambda worker: (WORST_FIRST.index(worker.condition), worker.zone, worker.name),
     )
 
 
@@ -178,11 +215,13 @@ def build_status(
     workers = [
         _with_health(member, data, has_leader=leadership.leader is not None) for member in members
     ]
+    running, dead = _running_and_dead(leadership)
     return FleetStatus(
         now_ms=data.now_ms,
         leader=leadership.leader,
-        supervisors=leadership.supervisors,
-        workers=tuple(_worker(worker, data.now_ms) for worker in workers),
+        supervisors=running,
+        dead_supervisors=dead,
+        workers=tuple(_worker(worker, data) for worker in workers),
         quorum=quorum_status([worker.member for worker in workers], data.policy.expected_size),
         read_only=data.read_only,
         kept_writable=data.policy.writable,
@@ -190,6 +229,26 @@ def build_status(
         groups=groups,
         rates=rates or {},
     )
+
+
+def _running_and_dead(
+    leadership: LeadershipStatus,
+) -> tuple[tuple[SupervisorInfo, ...], tuple[SupervisorInfo, ...]]:
+    """Divides the supervisors by how long they have been silent."""
+    leader_name = leadership.leader.name if leadership.leader else None
+    running = []
+    dead = list(leadership.expired)
+    for supervisor in leadership.supervisors:
+        lease_ms = supervisor.info.get("lease_ms")
+        silence_ms = leadership.now_ms - supervisor.last_seen_ms
+        # A leader renews its lease several times, but a standby calls only once in each lease.
+        leases = 1 if supervisor.info.get("leads") else 2
+        is_silent = isinstance(lease_ms, int) and silence_ms >= leases * lease_ms
+        if is_silent and supervisor.name != leader_name:
+            dead.append(supervisor)
+        else:
+            running.append(supervisor)
+    return tuple(running), tuple(dead)
 
 
 def _members(data: FleetData) -> list[Member]:
@@ -226,9 +285,10 @@ def _with_health(member: Member, data: FleetData, *, has_leader: bool) -> Tracke
     return worker
 
 
-def _worker(worker: TrackedWorker, now_ms: int) -> WorkerStatus:
+def _worker(worker: TrackedWorker, data: FleetData) -> WorkerStatus:
     member = worker.member
-    silence_ms = max(0, worker.silence_ms(now_ms))
+    info = data.worker_infos.get(member.name)
+    silence_ms = max(0, worker.silence_ms(data.now_ms))
     return WorkerStatus(
         name=member.name,
         zone=member.zone,
@@ -238,4 +298,5 @@ def _worker(worker: TrackedWorker, now_ms: int) -> WorkerStatus:
         incarnation=member.incarnation,
         beat_ms=member.beat_ms,
         since_ms=member.since_ms,
+        stalled=info is not None and info.state == "stalled",
     )

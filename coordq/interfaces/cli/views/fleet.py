@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 FLEET_COLUMNS: Final[Columns[WorkerStatus]] = (
     Column("Worker", lambda worker: worker.name),
     Column("Zone", lambda worker: one_line(worker.zone), drop=1),
-    Column("Health", lambda worker: Cell(worker.health.value, HEALTH_STYLES[worker.health.value])),
+    Column("Health", lambda worker: Cell(worker.condition, HEALTH_STYLES[worker.condition])),
     Column("Silent", lambda worker: format_duration(worker.silence_ms), right=True),
     Column("Heartbeat", lambda worker: format_duration(worker.beat_ms), right=True, drop=2),
 )
@@ -35,6 +35,8 @@ def fleet_fields(status: FleetStatus) -> Fields:
         ("quorum", format_number(quorum.quorum)),
         ("mode", _mode(status)),
     ]
+    if dead := [supervisor.name for supervisor in status.dead_supervisors]:
+        fields.insert(2, ("dead supervisors", Cell(", ".join(dead), "red")))
     fields += [(f"zone {zone}", health_text(counts)) for zone, counts in status.zones.items()]
     for partition in status.partitions:
         since = format_age(partition.since_ms, status.now_ms)

@@ -44,7 +44,7 @@ def _leader_line(status: FleetStatus) -> Cell:
     leader = status.leader
     if leader is None:
         return Cell(NO_SUPERVISOR, "yellow")
-    standby = sum(supervisor.name != leader.name for supervisor in status.supervisors)
+    standby = len(status.standby)
     more = f"; {format_number(standby)} on standby" if standby else ""
     since = format_age(leader.since_ms, status.now_ms)
     return Cell(f"leader: {leader.name} for {since}{more}")
@@ -126,7 +126,7 @@ def worker_notes(status: FleetStatus) -> dict[str, tuple[str, str]]:
     measured = status.rates.get("workers")
     by_worker = measured if isinstance(measured, dict) else {}
     return {
-        worker.name: (worker.health.value, _overhead(by_worker.get(worker.name)))
+        worker.name: (worker.condition, _overhead(by_worker.get(worker.name)))
         for worker in status.workers
     }
 

@@ -393,6 +393,7 @@ HEALTH_STYLES: Final = {
     "healthy": "green",
     "suspect": "yellow",
     "flapping": "yellow",
+    "stalled": "bold red",
     "dead": "bold red",
     "partitioned": "bold red",
     "cut-off": "bold red",

@@ -50,8 +50,10 @@ def workers_list(cli: GlobalOptions) -> None:
 @click.argument("name")
 def workers_drain(cli: GlobalOptions, *, name: str) -> None:
     """Let a worker finish its running tasks and exit."""
+    worker = cli.client.fleet.status().find_reachable(name, cli.client.workers.list())
     cli.client.workers.drain(name)
-    _print_sent(cli, name, "drain", "it finishes its running tasks and ends")
+    effect = worker.typed_info.describe_drain()
+    _print_sent(cli, name, "drain", effect[0].lower() + effect[1:])
 
 
 @workers_command.command("stop")

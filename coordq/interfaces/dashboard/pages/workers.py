@@ -12,7 +12,7 @@ from coordq.interfaces.dashboard.pages.filters import paging, task_list
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.queues.worker_info import WorkerInfo
+from coordq.work.tasks.queues.worker_info import WorkerInfo, WorkerView
 
 NO_INFO: Final = WorkerInfo()
 """Stands in for the info of a worker that cannot reach Redis."""
@@ -20,7 +20,7 @@ NO_INFO: Final = WorkerInfo()
 
 def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
-    live = visit.shared(visit.client.workers.list)
+    live = fleet.only_reachable(visit.shared(visit.client.workers.list))
     infos = {worker.name: worker.typed_info for worker in live if worker.info}
     rows = []
     for worker in least_healthy_first(fleet):
@@ -50,7 +50,7 @@ def _worker(visit: Visit) -> Context:
     if worker is None:
         message = f"No worker is called {name!r}. It may have exited."
         raise NotFound(message, code="worker-not-found")
-    live = visit.shared(client.workers.list)
+    live = fleet.only_reachable(visit.shared(client.workers.list))
     info = next((view.typed_info for view in live if view.name == name and view.info), NO_INFO)
     sizes = [info.parent_memory_bytes]
     sizes += [child.memory_bytes for child in info.children if child.state != "exited"]
@@ -69,14 +69,21 @@ def _worker(visit: Visit) -> Context:
     }
 
 
+def _reachable_worker(visit: Visit) -> WorkerView:
+    client = visit.client
+    return client.fleet.status().find_reachable(visit.params["name"], client.workers.list())
+
+
 def _ask_drain(visit: Visit) -> Question:
-    text = "It takes no new tasks, finishes the running ones, and exits."
-    return Question(f"Drain the worker {visit.params['name']}?", text, "Drain the worker")
+    worker = _reachable_worker(visit)
+    text = worker.typed_info.describe_drain()
+    return Question(f"Drain the worker {worker.name}?", text, "Drain the worker")
 
 
 def _drain(visit: Visit) -> str:
-    visit.client.workers.drain(visit.params["name"])
-    return f"Asked the worker {visit.params['name']} to finish its tasks and exit."
+    name = _reachable_worker(visit).name
+    visit.client.workers.drain(name)
+    return f"Asked the worker {name} to finish its tasks and exit."
 
 
 PAGES: Final = (

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from coordq.base.durations import format_duration
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.untrusted_data import read_fields
 from coordq.work.tasks.calls.claim import can_serve
@@ -88,6 +89,8 @@ class WorkerInfo(_OmitsNone):
     beat_ms: int = 0
     """The worker's heartbeat interval, or 0 if unknown."""
     lease_ms: int = 0
+    drain_ms: int | None = None
+    """How long a draining worker waits for its running tasks, or None if unknown."""
     labels: dict[str, str] = field(default_factory=dict)
     version: str = ""
     """The version of coordq."""
@@ -123,6 +126,14 @@ class WorkerInfo(_OmitsNone):
     parent_memory_bytes: int = 0
     by_agent: dict[str, AgentCounts] = field(default_factory=dict)
     children: list[ChildInfo] = field(default_factory=list)
+
+    def describe_drain(self) -> str:
+        """Says what the worker does when it is drained."""
+        limit = "its drain timeout" if self.drain_ms is None else format_duration(self.drain_ms)
+        return (
+            "It takes no new tasks, and exits when the running ones have finished. "
+            f"Tasks that still run after {limit} are interrupted, and start again."
+        )
 
 
 @dataclass(frozen=True, slots=True)

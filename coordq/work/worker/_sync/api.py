@@ -36,7 +36,10 @@ class WorkersAPI(APIBase):
         self._engine.run(send_worker_command(worker, command))
 
     def drain(self, name: str) -> None:
-        """Tells a worker to take no new tasks, finish the running ones, and exit."""
+        """Tells a worker to take no new tasks, finish the running ones, and exit.
+
+        Tasks that still run after the worker's `--drain-timeout` are interrupted, and start again.
+        """
         self._send_command(name, "drain")
 
     def dump_stacks(self, name: str) -> None:
