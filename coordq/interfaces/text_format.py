@@ -11,6 +11,7 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import plain
 from coordq.base.terminal import printable, printable_json
+from coordq.base.wording import pluralize
 
 
 def format_size(amount: float) -> str:
@@ -73,3 +74,13 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
 def value_text(value: Any) -> str:
     """Formats a result or argument: a string as it is, and any other value as indented JSON."""
     return printable(value, keep="\n\t") if isinstance(value, str) else json_text(value, indent=2)
+
+
+def describe_dependents(amount: int) -> str:
+    """Returns what a question about a purge says about the dependent tasks, or "" for none."""
+    if not amount:
+        return ""
+    return (
+        f" This also cancels up to {pluralize(amount, 'task')} that "
+        f"{'depends' if amount == 1 else 'depend'} on them."
+    )

@@ -16,7 +16,7 @@ from coordq.interfaces.cli.views.table import Column, Columns, print_json, print
 from coordq.interfaces.cli.views.tasks import AUDIT_COLUMNS, QUEUE_COLUMNS, queue_fields
 from coordq.interfaces.cli.work.erase import erase_tenant_command
 from coordq.interfaces.cli.work.limits import limit_command
-from coordq.interfaces.text_format import format_number
+from coordq.interfaces.text_format import describe_dependents, format_number
 
 if TYPE_CHECKING:
     from coordq.work.tasks.tenants.calls import TenantView
@@ -112,7 +112,8 @@ def queue_purge(cli: GlobalOptions, *, name: str, yes: bool) -> None:
     selected = cli.client.queues.backlog_ids(name)
     backlog = format_number(len(selected))
     tasks = f"{backlog} ready, scheduled and held tasks of queue {name!r}"
-    confirm(f"Cancel the {tasks}? They cannot be retried.", yes=yes)
+    also = "" if yes else describe_dependents(len(cli.client.queues.dependent_ids(selected)))
+    confirm(f"Cancel the {tasks}? They cannot be retried.{also}", yes=yes)
     cancelled = cli.client.queues.purge(name, selected)
     text = f"cancelled {pluralize(cancelled, 'task')} of queue {name}"
     cli.print({"queue": name, "cancelled": cancelled}, text)

@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Slice, Visit
-from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
+from coordq.interfaces.dashboard.pages.selection import SELECTED_MAX, ask_about, confirmed_ids
+from coordq.interfaces.text_format import describe_dependents
 
 
 def _queues(visit: Visit) -> Context:
@@ -54,6 +55,7 @@ def _ask_purge(visit: Visit) -> Question:
         "All ready, scheduled and held tasks are cancelled, and cannot be retried. "
         f"It has {len(ids):,} of them now."
     )
+    text += describe_dependents(len(visit.client.queues.dependent_ids(ids[:SELECTED_MAX])))
     title = f"Purge the queue {visit.params['queue']}?"
     return replace(ask_about("Cancel", "task", ids, text), title=title, button="Purge the queue")
 

@@ -24,6 +24,7 @@ from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.dependents import find_dependents
 from coordq.work.tasks.queues.minute_counts import MINUTES_MAX, MinuteCounts, read_minute
 from coordq.work.tasks.queues.stats import find_queue, queue_names, read_queues
 
@@ -130,6 +131,13 @@ class AsyncQueuesAPI(AsyncAPIBase):
             ids += await AsyncTaskSearch(self._engine, select(state, queue=name)).ids()
         # The search finds the newest first, but a purge shortens each ready list from its head.
         return builtins.list(dict.fromkeys(reversed(ids)))
+
+    async def dependent_ids(self, ids: Sequence[Id]) -> builtins.list[str]:
+        """Returns the IDs of the waiting tasks that depend on these tasks, directly or not.
+
+        A purge of `ids` cancels them too, unless they are declared to run after a failure.
+        """
+        return await find_dependents(self._engine, builtins.list(map(as_id, ids)))
 
     async def purge(self, name: str, ids: Sequence[Id] | None = None) -> int:
         """Cancels the tasks that are ready or scheduled in a queue now. Returns how many.

@@ -22,6 +22,7 @@ from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import select
 from coordq.work.tasks.options.values import to_seconds
 from coordq.work.tasks.queues import calls
+from coordq.work.tasks.queues._sync.dependents import find_dependents
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
 from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.queues.minute_counts import MINUTES_MAX, MinuteCounts, read_minute
@@ -129,6 +130,13 @@ class QueuesAPI(APIBase):
             ids += TaskSearch(self._engine, select(state, queue=name)).ids()
         # The search finds the newest first, but a purge shortens each ready list from its head.
         return builtins.list(dict.fromkeys(reversed(ids)))
+
+    def dependent_ids(self, ids: Sequence[Id]) -> builtins.list[str]:
+        """Returns the IDs of the waiting tasks that depend on these tasks, directly or not.
+
+        A purge of `ids` cancels them too, unless they are declared to run after a failure.
+        """
+        return find_dependents(self._engine, builtins.list(map(as_id, ids)))
 
     def purge(self, name: str, ids: Sequence[Id] | None = None) -> int:
         """Cancels the tasks that are ready or scheduled in a queue now. Returns how many.
