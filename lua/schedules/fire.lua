@@ -173,7 +173,7 @@ local function fire(runs)
     return { 'waiting', live[1].id }
   end
   if #live > 0 and ARG.overlap == 'skip' then
-    return skip('run ' .. live[1].id .. ' has not ended', live[1].id)
+    return skip('run ' .. live[1].id .. ' had not ended', live[1].id)
   end
   local enqueued = create_tasks(ARG.on_full, { group })
   if group.refusal then return refuse_order(string.sub(group.refusal, 2)) end

@@ -219,8 +219,8 @@ def _act(visit: Visit) -> str:
     params = {key: text for key, text in visit.params.items() if not key.startswith(FIELD_PREFIX)}
     facts = {key: text for key, text in params.items() if key not in {"action", "confirmed"}}
     try:
-        if action.ask and not visit.params["confirmed"]:
-            return _render_dialog(visit, params, action.ask(visit))
+        if action.ask and not visit.params["confirmed"] and (question := action.ask(visit)):
+            return _render_dialog(visit, params, question)
         try:
             outcome = action.run(visit)
         except (RedisUnreachable, OutcomeUnknown) as error:

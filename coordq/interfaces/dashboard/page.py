@@ -167,6 +167,7 @@ class Action:
 
     run: Callable[[Visit], str | Question]
     """Performs the action. Returns a success message, or its form again if that has errors."""
-    ask: Callable[[Visit], Question] | None = None
+    ask: Callable[[Visit], Question | None] | None = None
+    """Builds the dialog, or returns None if the action needs no confirmation this time."""
     is_approval: bool = False
     """Whether the action requires the `approve` scope instead of `write`."""

@@ -97,15 +97,17 @@ class Schedule(JSONFields):
         """Returns an occurrence as text, such as 2026-03-29T09:00:00+02:00."""
         return self.occurrence_time(occurrence_ms).isoformat(timespec="seconds")
 
+    def jitter_of(self, occurrence_ms: int) -> int:
+        """Returns by how many milliseconds the jitter delays an occurrence; 0 for a manual run."""
+        # A hash instead of a random number, so that every leader computes the same delay.
+        checksum = crc32(f"{self.name}@{occurrence_ms}".encode())
+        return self.jitter_ms * checksum // 2**32 if occurrence_ms else 0
+
     def task_request(self, occurrence_ms: int, *, shard: int) -> TaskRequest:
         """Builds the task request for an occurrence. Pass 0 for a manually triggered run."""
         task_template = template_of_call(self.task, options_from_json(self.options))
         spec = replace(task_template.spec, schedule=self.name, occurrence_ms=occurrence_ms)
-        delay_ms = int(task_template.delay)
-        if self.jitter_ms and occurrence_ms:
-            # A hash instead of a random number, so that every leader computes the same delay.
-            checksum = crc32(f"{self.name}@{occurrence_ms}".encode())
-            delay_ms += self.jitter_ms * checksum // 2**32
+        delay_ms = int(task_template.delay) + self.jitter_of(occurrence_ms)
         task_template = replace(
             task_template,
             spec=spec,

@@ -94,7 +94,9 @@ def test_the_question_takes_its_time_from_redis(client: Client) -> None:
     assert action.ask
     sync_with_redis(now_ms() + 3_600_000, asked_ms=now_ms())
     try:
-        params.update(action.ask(visit).params or {})
+        question = action.ask(visit)
+        assert question
+        params.update(question.params or {})
     finally:
         sync_with_redis(now_ms(), asked_ms=now_ms())
     add_letters(client, "no such host", 1)

@@ -201,7 +201,7 @@ def test_skip_omits_an_occurrence_while_a_run_is_unfinished(
     """Whether it is ready, runs, or waits for a retry."""
     schedule_client.add()
     first = schedule_client.fire().detail
-    assert schedule_client.fire() == ("skipped", f"run {first} has not ended")
+    assert schedule_client.fire() == ("skipped", f"run {first} had not ended")
     held = shard.claim_only()
     assert schedule_client.fire().outcome == "skipped"
     shard.finish_one(held, "retry", delay_ms=60_000)
@@ -229,7 +229,7 @@ def test_a_dead_letter_does_not_block_its_schedule(
     shard.finish_one(shard.claim_only())
     shard.requeue(first)
 
-    assert schedule_client.fire() == ("skipped", f"run {first} has not ended")
+    assert schedule_client.fire() == ("skipped", f"run {first} had not ended")
 
 
 def test_queue_enqueues_every_occurrence(
