@@ -80,7 +80,8 @@ def test_stats_name_the_task_that_a_deploy_has_made_slow(shell: Shell, shard: Sh
     """Nobody should have to compare the numbers of two releases."""
     for release, duration_ms in (("v1", 1_000_000), ("v2", 30_000_000)):
         shard.run(add_deploy(release, ["shop"]))
-        run_for(shard, duration_ms, release)
+        for _ in range(3):
+            run_for(shard, duration_ms, release)
     shard.enqueue("ask")
     end(shard, shard.claim_only(served=("ask",)), "succeeded", units=70)
 
@@ -91,7 +92,7 @@ def test_stats_name_the_task_that_a_deploy_has_made_slow(shell: Shell, shard: Sh
     assert [row.split("\t")[0] for row in rows] == ["job", "ask"]
     assert rows[0].endswith("times slower since release v2")
     assert (costliest["name"], costliest["total"]["cost"]) == ("ask", 70)
-    assert "\nv2\t1\t" in one_name
+    assert "\nv2\t3\t" in one_name
     assert [deploy["release"] for deploy in shell.json("history", "deploys")] == ["v1", "v2"]
 
 

@@ -35,11 +35,27 @@ from coordq.work.tasks.history.stats import (
     summarize,
 )
 from coordq.work.tasks.options.values import to_seconds
+from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.queues.worker_info import WorkerInfo
 
 TASKS_MAX: Final = 10_000_000
 BYTES_MAX: Final = 2**30
 """The upper limit for `max_bytes`. Lookups scan the history, so this also bounds their duration."""
 AGE_MAX_S: Final = 366 * 86_400
+
+
+def _still_runs(release: str, workers: list[WorkerInfo], *, despite: str) -> bool:
+    """Returns whether a release has workers that a rollback to `despite` would have replaced.
+
+    A group that runs other agents may keep its release, and does not count.
+    """
+
+    def agents_of(wanted: str) -> set[str]:
+        return {agent.name for info in workers if info.release == wanted for agent in info.agents}
+
+    newer = agents_of(release)
+    older = agents_of(despite)
+    return bool(newer & older if older else newer)
 
 
 class AsyncHistoryAPI(AsyncAPIBase):
@@ -106,10 +122,17 @@ class AsyncHistoryAPI(AsyncAPIBase):
         """Returns the latest 200 deploys, oldest first.
 
         A deploy is recorded when a worker starts with a different release than its agents last ran.
+        A return to an earlier release is listed once its workers have replaced the newer ones.
         """
         key = keys.deploys(keys.root(self._namespace, 0))
         entries = await self._engine.execute_text(0, "LRANGE", key, 0, -1)
-        return read_each("deploy", read_deploy, ([entry] for entry in reversed(entries)))
+        deploys = read_each("deploy", read_deploy, ([entry] for entry in reversed(entries)))
+        releases = [deploy.release for deploy in deploys]
+        if releases[2:] and releases[-1] in releases[:-2]:
+            infos = [worker.typed_info for worker in await read_workers(self._engine)]
+            if _still_runs(releases[-2], infos, despite=releases[-1]):
+                deploys.pop()
+        return deploys
 
     async def info(self) -> HistoryInfo:
         """Returns how many tasks the history has, how far back it reaches, and its bounds."""

@@ -41,6 +41,8 @@ more runs, SLOWER applies instead.
 """
 ERROR_SHARE_RISE: Final = 0.05
 ERRORS_MIN: Final = 2
+SLOW_RUNS_MIN: Final = 3
+"""With fewer runs, a single long one could be the median."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +99,7 @@ class TaskNameStats(JSONFields):
 
         A release is worse if the median duration has at least doubled, or the share of errors has
         risen by five percentage points and at least doubled. With fewer than 30 runs, the median
-        must have grown fivefold.
+        must have grown fivefold, and fewer than three runs are not compared.
         """
         with_runs = [(name, stats) for name, stats in self.releases.items() if stats.runs]
         if not with_runs[1:]:
@@ -109,7 +111,7 @@ class TaskNameStats(JSONFields):
 
 
 def _slower(before: AttemptStats, after: AttemptStats) -> str:
-    if before.median_ms is None or after.median_ms is None:
+    if before.median_ms is None or after.median_ms is None or after.runs < SLOW_RUNS_MIN:
         return ""
     factor = after.median_ms / max(1, before.median_ms)
     has_few_runs = min(before.runs, after.runs) < FEW_RUNS

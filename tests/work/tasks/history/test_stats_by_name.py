@@ -64,6 +64,9 @@ def test_a_rollback_ends_a_regression(shard: ShardClient, client: Client) -> Non
     for release, duration_ms in (("v9", 1_000_000), ("v10", 30_000_000)):
         shard.run(add_deploy(release, ["shop"]))
         run_for(shard, duration_ms, release)
+    assert client.history.stats()[0].regression == "", "one long run proves nothing"
+    run_for(shard, 30_000_000, "v10")
+    run_for(shard, 30_000_000, "v10")
 
     assert client.history.stats()[0].regression.endswith("times slower since release v10")
 
