@@ -30,6 +30,7 @@ from coordq.work.values.secret_arguments import names_in_headers
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.fleet.bus.dead_letters.calls import DeadMessage
     from coordq.work.journal.model import StepRecord
     from coordq.work.schedules.calls import ScheduleView
     from coordq.work.tasks.catalog.model import TaskDefinition
@@ -159,6 +160,16 @@ def mask_schedule(client: Client, view: ScheduleView) -> ScheduleView:
     names = names_in_headers(schedule.options.get("headers"))
     names |= _names_in_catalog(client, schedule.task)
     return replace(view, schedule=replace(schedule, args=mask_fields(schedule.args, names)))
+
+
+def mask_dead_message(letter: DeadMessage) -> dict[str, Any]:
+    """Returns a dead message as JSON, masking its body's secrets, also where its error has them."""
+    shown = letter.to_json()
+    secrets = secret_texts(shown["body"])
+    shown["body"] = mask_texts(mask_fields(shown["body"]), secrets, user_keys=True)
+    for name in ("reason", "traceback"):
+        shown[name] = mask_texts(shown[name], secrets)
+    return shown
 
 
 def item_task_name(item: Mapping[str, Any]) -> str | None:

@@ -100,6 +100,11 @@ class AccessView:
             return frozenset(self._members) - {agent} if agent in self._members else frozenset()
         return frozenset(self._peers.get(agent, ()))
 
+    def receivers(self, agent: str) -> frozenset[str]:
+        """Like `peers`, but with each stand-in in the place of the agent that it acts for."""
+        peers = {peer for position in self.positions(agent) for peer in self.peers(position)}
+        return frozenset(self.stand_ins.get(peer, peer) for peer in peers) - {agent}
+
     def manager(self, agent: str) -> str:
         """Returns the agent to which an agent reports; "" for none."""
         return self._managers.get(agent, "")

@@ -12,6 +12,7 @@ from coordq.base.wording import join_names
 from coordq.engine.codes import BUS
 from coordq.fleet.bus.calls.queries import deletion_hint, describe_lags
 from coordq.interfaces.checks.finding import CheckFinding, finding
+from coordq.interfaces.masking import mask_dead_message
 from coordq.interfaces.text_format import one_line
 
 if TYPE_CHECKING:
@@ -64,8 +65,9 @@ def check_consumers(inspection: Inspection) -> Iterator[CheckFinding]:
 def check_dead_messages(inspection: Inspection) -> Iterator[CheckFinding]:
     """Names the newest dead letter of the bus, if there is one."""
     for letter in inspection.client.bus.dead_letters.list(limit=1):
+        reason = mask_dead_message(letter)["reason"]
         message = (
-            f"there are dead letters, the newest on {letter.channel} ({letter.reason}). "
+            f"there are dead letters, the newest on {letter.channel} ({reason}). "
             "See `coordq bus dead-letter list`"
         )
         found = finding("messages", "warn", one_line(message)).with_title("Failed messages")

@@ -15,6 +15,7 @@ from markupsafe import Markup, escape
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
+from coordq.base.masking import mask_fields
 from coordq.base.terminal import printable
 from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.base.wording import format_decimal, join_names, pluralize
@@ -104,6 +105,7 @@ TEMPLATES.filters |= {
     "from_now": lambda ms: _ago(redis_now_ms() + ms),
     "json": json_text,
     "lags": describe_lags,
+    "masked": mask_fields,
     "moment": _moment,
     "names": join_names,
     "number": _number,

@@ -16,6 +16,7 @@ from coordq.interfaces.cli.root import cli
 from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
+from tests.interfaces.dashboard.test_dashboard_states import add_dead_message
 
 pytestmark = pytest.mark.integration
 
@@ -31,6 +32,7 @@ def addresses(shop: Shop) -> list[str]:
     sample.add_flows(shop.client)
     sample.add_agents(shop.client)
     sample.add_plan_and_memory(shop.client)
+    add_dead_message(shop.client, {"order": 7})
     shop.client.schedules.add("refresh-prices", "prepare", every="1h")
     shop.client.schedules.trigger("refresh-prices")
     server, cookie = shop.dashboard, shop.dashboard.cookie()

@@ -151,7 +151,7 @@ def test_a_failed_message_is_requeued_once(client: Client) -> None:
     """Neither other filters nor a question from before its failure touch it."""
     letter = make_dead_letter(client)
     site = Site(client)
-    assert "orders.created for keeper no use" in read(client, "/dead-letters/messages")
+    assert f"orders.created for keeper {letter} no use" in read(client, "/dead-letters/messages")
     assert site.do("delete-messages", group="other") == "Deleted 0 messages."
     nothing = ask_about("Delete", "message", [], "").params
     assert site.do("delete-messages", **nothing) == "Deleted 0 messages."

@@ -72,12 +72,13 @@ def list_dead_letters(
     """
 
     def read(reply: Any) -> list[DeadMessage]:
-        return [_read_dead_message(shard, as_text(entry), fields) for entry, fields in reply[1]]
+        return [read_dead_message(shard, as_text(entry), fields) for entry, fields in reply[1]]
 
     return paged("bus/list_dead_letters", shard, (before, limit), read, raw=True)
 
 
-def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
+def read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
+    """Parses an entry of the stream of dead letters."""
     raw = dict(zip(as_text(fields[::2]), fields[1::2], strict=True))
 
     def text(name: str) -> str:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from coordq.fleet.topology.model import all_links
+from coordq.fleet.breakers.calls import breaker_subject
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
 
 if TYPE_CHECKING:
     from coordq.fleet.bus._sync.api import BusAPI
     from coordq.fleet.bus.calls.queries import ChannelView
+
+DEAD_COUNTED_MAX: Final = 500
+"""How many dead messages the Topics tab reads. Beyond that, its counts are lower bounds."""
 
 
 def _registry(visit: Visit) -> Context:
@@ -29,14 +33,11 @@ def _topology(visit: Visit) -> Context:
         return {"version": version}
     states = {agent.name: agent.state for agent in visit.shared(visit.client.agents.list)}
     members = visit.slice(topology.members)
-    peers: dict[str, list[str]] = {name: [] for name in members.rows}
-    links = () if topology.kind == "mesh" else all_links(topology)  # a mesh links all pairs
-    for source, target in links:
-        if source in peers:
-            peers[source].append(target)
-        if target in peers and not topology.one_way:
-            peers[target].append(source)
-    drawn = {"picture": draw_topology(topology, states), "states": states}
+    access = visit.shared(visit.client.topology.view, max_age=0)
+    # A mesh links all pairs, which the page says in words.
+    is_mesh = topology.kind == "mesh"
+    peers = {name: [] if is_mesh else sorted(access.receivers(name)) for name in members.rows}
+    drawn = {"picture": draw_topology(topology, states), "states": states, "access": access}
     return drawn | {"version": version, "members": members, "peers": peers}
 
 
@@ -60,7 +61,15 @@ def _topics(visit: Visit) -> Context:
         channels = visit.slice_of(_full_channels_first, bus=bus)
         lags = {group.name: group.lag for group in groups}
     slowest_first = sorted(groups, key=lambda group: -lags.get(group.name, 0))
-    return {"channels": channels, "groups": visit.slice(slowest_first, "groups")}
+    # A group's own counter also includes the messages that were requeued or deleted since.
+    has_dead = any(group.counters.get("dead") for group in groups)
+    dead = visit.shared(bus.dead_letters.list, limit=DEAD_COUNTED_MAX) if has_dead else []
+    return {
+        "channels": channels,
+        "groups": visit.slice(slowest_first, "groups"),
+        "dead": Counter(letter.group for letter in dead),
+        "has_more_dead": len(dead) == DEAD_COUNTED_MAX,
+    }
 
 
 def _full_channels_first(*, bus: BusAPI, limit: int) -> list[ChannelView]:
@@ -84,7 +93,11 @@ def _agents(visit: Visit) -> Context:
 
 def _agent(visit: Visit) -> Context:
     agent = visit.client.agents.get(visit.params["name"].strip())
-    return {"agent": agent, "copies": visit.slice(visit.client.bus.recent(agent.name))}
+    return {
+        "agent": agent,
+        "breaker": visit.attempt(visit.client.breakers.get, breaker_subject(agent.name)),
+        "copies": visit.slice(visit.client.bus.recent(agent.name)),
+    }
 
 
 def _session(visit: Visit) -> Context:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
@@ -13,9 +13,13 @@ from coordq.interfaces.dashboard.pages.filters import (
     task_list,
 )
 from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
+from coordq.interfaces.masking import mask_dead_message
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
 MESSAGES_MAX: Final = 10_000
-"""The maximum number of messages that one action requeues or deletes."""
+"""The maximum number of messages that a search reads, or one action requeues or deletes."""
 
 
 def _filters(visit: Visit) -> dict[str, Any]:
@@ -74,18 +78,35 @@ def _message_filters(visit: Visit) -> dict[str, Any]:
     return {name: visit.params[name].strip() for name in ("group", "channel")}
 
 
+def _matching_messages(visit: Visit) -> list[DeadMessage]:
+    """Searches the names of the newest messages, whose bodies and errors may hold secrets."""
+    letters = visit.client.bus.dead_letters.list(**_message_filters(visit), limit=MESSAGES_MAX)
+    return [letter for letter in letters if visit.matches(letter.channel, letter.group, letter.id)]
+
+
 def _messages(visit: Visit) -> Context:
     filters = _message_filters(visit)
-    letters = visit.slice_of(visit.client.bus.dead_letters.list, **filters)
-    return {"letters": letters, "filters": filters}
+    if visit.params["q"]:
+        letters = visit.slice(_matching_messages(visit))
+    else:
+        letters = visit.slice_of(visit.client.bus.dead_letters.list, **filters)
+    return {
+        "letters": letters,
+        "shown": [mask_dead_message(letter) for letter in letters.rows],
+        "filters": filters | {"q": visit.params["q"]},
+    }
+
+
+def _message(visit: Visit) -> Context:
+    letter = visit.client.bus.dead_letters.get(visit.params["id"].strip())
+    return {"letter": mask_dead_message(letter)}
 
 
 def _message_ids(visit: Visit) -> list[str]:
     """Returns the ID given in the form, or else the IDs of all matching dead messages."""
     if visit.params["id"]:
         return [visit.params["id"]]
-    letters = visit.client.bus.dead_letters.list(**_message_filters(visit), limit=MESSAGES_MAX)
-    return [letter.id for letter in letters]
+    return [letter.id for letter in _matching_messages(visit)]
 
 
 def _ask_about_messages(verb: str, text: str, visit: Visit) -> Question:
@@ -109,6 +130,7 @@ def _delete_messages(visit: Visit) -> str:
 PAGES: Final = (
     Page("/dead-letters", "Dead letters", "dead_letters.html", _dead_letters),
     Page("/dead-letters/messages", "Failed messages", "dead_messages.html", _messages),
+    Page("/dead-letters/message", "Failed message", "dead_message.html", _message),
 )
 ACTIONS: Final = {
     "requeue-dead-letters": Action(

@@ -36,6 +36,12 @@ def _memory(visit: Visit) -> Context:
     }
 
 
+def _entry(visit: Visit) -> Context:
+    entry = visit.client.memory.using(embedder="none").get(visit.params["id"].strip())
+    decision = read_consensus(entry) if entry.type == "expert_consensus" else None
+    return {"entry": entry, "decision": decision}
+
+
 def _consensus(visit: Visit) -> Context:
     return {"status": visit.shared(visit.client.consensus.status, timeout=VOTERS_S)}
 
@@ -47,5 +53,6 @@ def _plans_and_memory(visit: Visit) -> Context:
 PAGES: Final = (
     Page("/plans", "Plans and memory", "plans.html", _plans_and_memory),
     Page("/plans/show", "Plan", "plan.html", load_board),
+    Page("/plans/memory", "Memory entry", "memory_entry.html", _entry),
 )
 ACTIONS: Final[dict[str, Action]] = {}

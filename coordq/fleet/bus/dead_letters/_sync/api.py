@@ -10,10 +10,13 @@ from contextlib import suppress
 
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import Call, chunks
 from coordq.engine.codes import CHANNEL
 from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
@@ -33,6 +36,15 @@ class BusDeadLettersAPI(APIBase):
         letters = [letter for letter in self._scan(group, channel, limit)]
         letters.sort(key=lambda letter: -letter.at_ms)
         return letters[:limit]
+
+    def get(self, letter_id: str, /) -> DeadMessage:
+        """Returns one dead letter. Raises NotFound (message-not-found), InvalidOption."""
+        ((shard, (entry,)),) = calls.by_shard([letter_id], self._shards).items()
+        key = bus_keys.dead_letters(keys.root(self._namespace, shard))
+        for _, fields in self._engine.execute(shard, "XRANGE", key, entry, entry):
+            return calls.read_dead_message(shard, entry, fields)
+        message = f"There is no dead letter {letter_id}. It may have been requeued or deleted."
+        raise NotFound(message, code="message-not-found", id=letter_id)
 
     def ids(self, *, group: str = "", channel: str = "") -> builtins.list[str]:
         """Returns the IDs of all dead letters, or of one group or channel, without their bodies."""
