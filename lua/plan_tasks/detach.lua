@@ -13,6 +13,7 @@ Returns  1, whether or not a task was unlinked. If the fleet is read-only and `r
 ]]
 --- @guard use_reserve_if_asked from lib/reserve
 --- @import read_only_error from lib/read_only
+--- @import forget_task from plan_tasks/lib/item_tasks
 --- @import item_task_of, item_tasks_key, removed_key, starts_key from plan_tasks/lib/item_tasks
 
 local refused = ARG.removed == '' and read_only_error()
@@ -21,7 +22,8 @@ local REMEMBERED_S = 86400
 local id, entry = item_task_of(ARG.plan, ARG.item)
 if id ~= ARG.task_id then return 1 end
 local key = item_tasks_key(ARG.plan)
-redis.call('HDEL', key, 'item:' .. ARG.item, id, 'cost:' .. id, 'item-of:' .. id)
+redis.call('HDEL', key, 'item:' .. ARG.item)
+forget_task(ARG.plan, id)
 redis.call('ZREM', starts_key(ARG.plan), ARG.item)
 if ARG.removed == '1' then
   redis.call('SET', removed_key(ARG.item, entry), '1', 'EX', REMEMBERED_S)

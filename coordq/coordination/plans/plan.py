@@ -589,7 +589,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         """
         if self._replicator.is_online:
             tasks = await self._follow()
-            return await read_progress(self._engine, self._tasks.shard, self, tasks)
+            return await read_progress(self._engine, self._tasks.shard, self.name, self, tasks)
         items = {key: forecast_item(item, {}) for key, item in forecast_fields(self).items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())

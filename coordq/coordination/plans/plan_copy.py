@@ -8,12 +8,14 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from coordq.base import clock
+from coordq.base.ids import is_id
 from coordq.coordination.plans.calls import PlanCursor
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import MILESTONES_MAP, PlanProgress, compute_plan_progress
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
+from coordq.coordination.plans.tasks.driver_handover import last_driver
 from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item, with_task
 from coordq.coordination.plans.tasks.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.item_updates import is_followed, overlay_task
@@ -21,7 +23,10 @@ from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import PLANS
+from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.flows.lookup import read_durations
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.crdt.replica import Replica
@@ -48,7 +53,8 @@ class AsyncPlanCopy(PlanView):
         Raises:
             RedisUnreachable: Redis cannot be reached.
         """
-        return await read_progress(self._engine, self._cursor.shard, self, self._tasks)
+        cursor = self._cursor
+        return await read_progress(self._engine, cursor.shard, cursor.name, self, self._tasks)
 
     async def all_conflicts(self) -> list[PlanConflict]:
         """Returns the newest 1,000 conflicts that any replica or this copy has found, oldest first.
@@ -122,7 +128,7 @@ async def read_copy(engine: AsyncEngine, name: str) -> AsyncPlanCopy:
 
 
 async def read_progress(
-    engine: AsyncEngine, shard: int, plan: PlanView, tasks: Mapping[str, ItemTask]
+    engine: AsyncEngine, shard: int, name: str, plan: PlanView, tasks: Mapping[str, ItemTask]
 ) -> PlanProgress:
     """Returns a plan's progress, forecast from its tasks, past durations and item estimates."""
     items = forecast_fields(plan)
@@ -134,4 +140,24 @@ async def read_progress(
         forecasts[key] = expected = forecast_item(item, durations_ms)
         if task is not None and task.status not in ENDED_STATUSES:
             forecasts[key] = with_task(expected, task, durations_ms, now_ms)
-    return compute_plan_progress(forecasts, plan.map(MILESTONES_MAP).to_dict(), now_ms=now_ms)
+    # Agents may still work on a plan whose run has ended. A placeholder that is free is no work.
+    is_active = any(one.status not in ENDED_STATUSES and not one.is_free for one in tasks.values())
+    stopped = "" if is_active else await _why_stopped(engine, shard, name)
+    declared = plan.map(MILESTONES_MAP).to_dict()
+    return compute_plan_progress(forecasts, declared, now_ms=now_ms, stopped=stopped)
+
+
+async def _why_stopped(engine: AsyncEngine, shard: int, name: str) -> str:
+    """Says how the plan's last run has ended, or returns "" unless it failed or was cancelled."""
+    driver = await last_driver(engine, name, shard)
+    if not is_id(driver.id):
+        return ""
+    try:
+        task = (await engine.run(get_task(driver.id))).task
+    except TaskNotFound, UnrecognizedData:
+        return ""
+    if task.state not in {TaskState.FAILED, TaskState.CANCELLED}:
+        return ""
+    ending = "has failed" if task.state is TaskState.FAILED else "was cancelled"
+    message = (task.error or {}).get("message") or task.reason
+    return f"Its run {task.id} {ending}: {message}"

@@ -57,18 +57,27 @@ class PlanProgress(JSONFields):
     """The expected end in milliseconds since 1970. None if unknown, or if all items are done."""
     milestones: tuple[PlanMilestone, ...]
     """The plan's milestones, earliest target date first."""
+    stopped: str = ""
+    """Why the plan's last run has ended before all items were done, or "" if it has not."""
 
 
 def compute_plan_progress(
-    items: Mapping[str, ItemForecast], declared: Mapping[str, Any], *, now_ms: int
+    items: Mapping[str, ItemForecast],
+    declared: Mapping[str, Any],
+    *,
+    now_ms: int,
+    stopped: str = "",
 ) -> PlanProgress:
     """Returns the progress of a plan.
 
     Args:
         items: The forecast of each item, by id.
         declared: The content of MILESTONES_MAP. Invalid entries are skipped.
+        stopped: Why nothing starts the items any more. Then no end is expected.
     """
     forecast = _PlanForecast(items, now_ms)
+    if stopped:
+        forecast.expected.clear()
     counted = {key: item for key, item in items.items() if item.status != "cancelled"}
     usual = fmean([item.estimate_ms for item in counted.values() if item.estimate_ms] or [1])
     weights = [item.estimate_ms or usual for item in counted.values()]
@@ -84,6 +93,7 @@ def compute_plan_progress(
         fraction=fmean(shares, weights) if counted else 0.0,
         expected_ms=max(ends) if ends and all(ends) else None,
         milestones=tuple(map(forecast.explain, dated)),
+        stopped=stopped if ends else "",
     )
 
 

@@ -7,6 +7,7 @@ HASH plan-item-tasks:<plan> has these fields, where <id> is a task ID:
                    plan_tasks/lib/plan_hooks
   item-of:<id>     the task's item, see plan_tasks/lib/item_events
   cost:<id>        the units that the task has spent, see plan_tasks/lib/item_cost
+  cost:earlier     the sum of that field for the tasks that were replaced or detached
   detached:<item>  "1" if plan_tasks/detach unlinked the item's task, which shows that the entry is
                    missing on purpose and was not lost by Redis
 
@@ -75,6 +76,14 @@ local function remember_task(plan, id)
   redis.pcall('SADD', key, id)
 end
 
+-- Deletes the fields of a task that is no longer an item's task. The plan keeps its spending.
+local function forget_task(plan, id)
+  local key = item_tasks_key(plan)
+  local cost = redis.call('HGET', key, 'cost:' .. id)
+  redis.call('HDEL', key, id, 'cost:' .. id, 'item-of:' .. id)
+  if cost then redis.pcall('HINCRBYFLOAT', key, 'cost:earlier', cost) end
+end
+
 local function store_item_task(plan, item, entry, now_ms)
   -- Cancel the plan's expiry; see plans/lib/expiry.
   redis.pcall('HDEL', KEYS[1] .. 'plan:' .. plan, 'finished_at')
@@ -82,7 +91,7 @@ local function store_item_task(plan, item, entry, now_ms)
   local task_id = string.sub(entry, 1, LENGTH.ID)
   redis.call('HSET', item_tasks_key(plan), 'item:' .. item, entry, task_id, '')
   redis.call('HSET', item_tasks_key(plan), 'item-of:' .. task_id, item)
-  if old then redis.call('HDEL', item_tasks_key(plan), old, 'cost:' .. old, 'item-of:' .. old) end
+  if old then forget_task(plan, old) end
   -- Add the item to the end of the list of started items. The score is a timestamp and not a plain
   -- counter, so that scores keep increasing even if a failover has lost the newest entries.
   local last = tonumber(redis.call('ZRANGE', starts_key(plan), -1, -1, 'WITHSCORES')[2] or 0) or 0
@@ -97,5 +106,6 @@ return {
   removed_key = removed_key,
   refuse_start = refuse_start,
   remember_task = remember_task,
+  forget_task = forget_task,
   store_item_task = store_item_task,
 }

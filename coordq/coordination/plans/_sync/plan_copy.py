@@ -7,12 +7,14 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from coordq.base import clock
+from coordq.base.ids import is_id
 from coordq.coordination.plans.calls import PlanCursor
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import MILESTONES_MAP, PlanProgress, compute_plan_progress
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
+from coordq.coordination.plans.tasks._sync.driver_handover import last_driver
 from coordq.coordination.plans.tasks._sync.item_tasks import ItemTasks
 from coordq.coordination.plans.tasks.forecast import forecast_fields, forecast_item, with_task
 from coordq.coordination.plans.tasks.item_updates import is_followed, overlay_task
@@ -20,7 +22,10 @@ from coordq.coordination.plans.tasks.model import ENDED_STATUSES, ItemTask
 from coordq.engine.codes import PLANS
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
+from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.flows._sync.lookup import read_durations
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.crdt.replica import Replica
@@ -47,7 +52,8 @@ class PlanCopy(PlanView):
         Raises:
             RedisUnreachable: Redis cannot be reached.
         """
-        return read_progress(self._engine, self._cursor.shard, self, self._tasks)
+        cursor = self._cursor
+        return read_progress(self._engine, cursor.shard, cursor.name, self, self._tasks)
 
     def all_conflicts(self) -> list[PlanConflict]:
         """Returns the newest 1,000 conflicts that any replica or this copy has found, oldest first.
@@ -121,7 +127,7 @@ def read_copy(engine: Engine, name: str) -> PlanCopy:
 
 
 def read_progress(
-    engine: Engine, shard: int, plan: PlanView, tasks: Mapping[str, ItemTask]
+    engine: Engine, shard: int, name: str, plan: PlanView, tasks: Mapping[str, ItemTask]
 ) -> PlanProgress:
     """Returns a plan's progress, forecast from its tasks, past durations and item estimates."""
     items = forecast_fields(plan)
@@ -133,4 +139,24 @@ def read_progress(
         forecasts[key] = expected = forecast_item(item, durations_ms)
         if task is not None and task.status not in ENDED_STATUSES:
             forecasts[key] = with_task(expected, task, durations_ms, now_ms)
-    return compute_plan_progress(forecasts, plan.map(MILESTONES_MAP).to_dict(), now_ms=now_ms)
+    # Agents may still work on a plan whose run has ended. A placeholder that is free is no work.
+    is_active = any(one.status not in ENDED_STATUSES and not one.is_free for one in tasks.values())
+    stopped = "" if is_active else _why_stopped(engine, shard, name)
+    declared = plan.map(MILESTONES_MAP).to_dict()
+    return compute_plan_progress(forecasts, declared, now_ms=now_ms, stopped=stopped)
+
+
+def _why_stopped(engine: Engine, shard: int, name: str) -> str:
+    """Says how the plan's last run has ended, or returns "" unless it failed or was cancelled."""
+    driver = last_driver(engine, name, shard)
+    if not is_id(driver.id):
+        return ""
+    try:
+        task = (engine.run(get_task(driver.id))).task
+    except TaskNotFound, UnrecognizedData:
+        return ""
+    if task.state not in {TaskState.FAILED, TaskState.CANCELLED}:
+        return ""
+    ending = "has failed" if task.state is TaskState.FAILED else "was cancelled"
+    message = (task.error or {}).get("message") or task.reason
+    return f"Its run {task.id} {ending}: {message}"

@@ -160,6 +160,7 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
     from coordq.coordination.plans.tasks.readiness import describe_items, waiting_items
     from coordq.interfaces.masking import mask_item
+    from coordq.interfaces.plan_overview import read_spending
 
     plan = cli.client.plans.get(name)
     waiting = waiting_items(plan)
@@ -169,13 +170,14 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
         cli.print_fields({**shown, "waits_for": waiting.get(item, [])}, views.item_fields)
         return
     progress = plan.progress()
+    spending = read_spending(cli.client, plan)
     conflicts = len(plan.conflicts())
     if cli.json:
-        facts = {"name": name, "digest": plan.digest(), "progress": progress}
+        facts = {"name": name, "digest": plan.digest(), "progress": progress, "spending": spending}
         items = {key: mask_item(cli.client, fields) for key, fields in plan.to_dict().items()}
         print_json({**facts, "conflicts": conflicts, "items": items, "waits_for": waiting})
         return
-    print_text(*views.progress_lines(name, progress), "")
+    print_text(*views.progress_lines(name, progress), *views.spending_lines(spending), "")
     blockers = {key: describe_items(plan, others) for key, others in waiting.items()}
     print_table(views.item_columns(blockers), plan, empty="It has no items.")
     if conflicts:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
+from coordq.base.wording import format_decimal
 from coordq.interfaces.cli.views.table import Column, Columns, Fields
 from coordq.interfaces.text_format import format_size, format_time, json_text, one_line
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from coordq.coordination.plans.milestones import PlanMilestone
     from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanEvent
     from coordq.coordination.plans.progress import PlanProgress
+    from coordq.interfaces.plan_overview import PlanSpending
 
 PLAN_COLUMNS: Final[Columns[PlanInfo]] = (
     Column("Plan", lambda plan: plan.name),
@@ -86,7 +88,16 @@ def progress_lines(name: str, progress: PlanProgress) -> list[str]:
     """Returns a line for the plan, and lines for each of its milestones."""
     expected = f", expected {format_time(progress.expected_ms)}" if progress.expected_ms else ""
     share = f"{progress.done} of {progress.total} done, {100 * progress.fraction:.0f} %"
-    return [f"plan {name}: {share}{expected}", *milestone_lines(progress.milestones)]
+    stopped = [f"stopped: {one_line(progress.stopped)}"] if progress.stopped else []
+    return [f"plan {name}: {share}{expected}", *stopped, *milestone_lines(progress.milestones)]
+
+
+def spending_lines(spending: PlanSpending) -> Iterable[str]:
+    """Yields a line for what a plan has spent, and one for its budget."""
+    if spending.cost:
+        yield f"spent: {format_decimal(spending.cost)} units"
+    if budget := spending.budget:
+        yield f"budget: {format_decimal(budget.spent)} of {format_decimal(budget.cap)} units"
 
 
 def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:

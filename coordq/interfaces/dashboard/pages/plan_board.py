@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -14,16 +14,16 @@ from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
 from coordq.interfaces.masking import TaskMask, mask_edits
+from coordq.interfaces.plan_overview import read_spending, reopenings
 from coordq.interfaces.task_history import count_restarts
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.coordination.plans.crdt.item_index import ItemFacts
-    from coordq.work.tasks.calls.budgets import Budget
 
 COLUMNS: Final = ("todo", "queued", "active", "blocked", "done")
-COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "done"}
+COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "blocked"}
 """The column for each status. A plan may have statuses of its own, which count as active."""
 
 
@@ -83,14 +83,15 @@ def _read_plan(client: Client, name: str) -> Context:
         tasks = plan._tasks  # noqa: SLF001 - not for users
         with locked_index(plan) as index:
             cards = [_make_card(item, index.facts[item.id], tasks.get(item.id)) for item in plan]
+        spending = read_spending(client, plan)
         return {
             "cards": {card.item.id: card for card in cards},
             "picture": _draw(name, cards),
             "progress": plan.progress(),
-            "agents": _work_by_agent(cards),
+            "agents": _work_by_agent(cards, spending.agents),
             "absent": _find_absent_assignees(client, cards),
-            "cost": sum(card.cost for card in cards),
-            "budget": _read_shared_budget(client, tasks.values()),
+            "spending": spending,
+            "rounds": {item.id: reopenings(plan, item.id) for item in plan if item.round != 1},
             "conflicts": mask_edits(plan.conflicts())[::-1],
         }
 
@@ -120,11 +121,11 @@ def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:
         return None
 
 
-def _work_by_agent(cards: Sequence[_ItemCard]) -> list[_AgentWork]:
-    agents: dict[str, _AgentWork] = {}
+def _work_by_agent(cards: Sequence[_ItemCard], billed: Mapping[str, float]) -> list[_AgentWork]:
+    agents = {name: _AgentWork(name, cost=cost) for name, cost in billed.items()}
     for card in cards:
         work = agents.setdefault(card.agent, _AgentWork(card.agent))
-        work.cost += card.cost
+        work.cost += 0 if billed else card.cost
         status = card.facts.status
         if status == "done":
             work.done += 1
@@ -145,40 +146,22 @@ def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[s
     return sorted(awaited - online)
 
 
-def _read_shared_budget(client: Client, tasks: Collection[ItemTask]) -> Budget | None:
-    """Returns the budget that a plan's tasks share, or None.
-
-    Only the budgets of the first task and the latest task are read. If these two tasks share
-    several nested budgets, the budget with the least spending is returned.
-
-    The budget's spending includes running and crashed attempts, so it can exceed the sum of the
-    items' costs.
-    """
-    task_ids = [task.id for task in tasks if task.has_record and not task.is_claim]
-    if not task_ids:
-        return None
-    try:
-        of_first = client.tasks.budgets(task_ids[0])
-        of_latest = client.tasks.budgets(task_ids[-1])
-    except TaskNotFound, UnrecognizedData:
-        return None
-    owners = {budget.task_id for budget in of_first} - set(task_ids)
-    shared = [budget for budget in of_latest if budget.task_id in owners]
-    return min(shared, key=lambda budget: budget.spent, default=None)
-
-
 def _read_report(client: Client, card: _ItemCard) -> str:
-    """Returns the text of the last progress report of an unfinished item, without secrets."""
+    """Returns an item's last progress report, or its error if it has failed, without secrets."""
     task = card.task
-    if task is None or task.progress is None or task.status in ENDED_STATUSES:
+    if task is None:
         return ""
-    text = " · ".join(filter(None, (task.progress.message, *task.progress.blockers)))
-    if not text:
+    text = ""
+    if task.progress and task.status not in ENDED_STATUSES:
+        text = " · ".join(filter(None, (task.progress.message, *task.progress.blockers)))
+    if not text and task.status != "failed":
         return ""
     try:
         record = client.tasks.get(task.id, load_blobs=False)
     except TaskNotFound, UnrecognizedData:
         return ""
+    if not text and record.error:
+        text = f"{record.error.get('type') or record.reason}: {record.error.get('message', '')}"
     return str(TaskMask(client, record).value(text))
 
 
