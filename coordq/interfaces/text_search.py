@@ -9,7 +9,7 @@ import json
 import re
 import unicodedata
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.masking import TaskMask
@@ -21,15 +21,14 @@ if TYPE_CHECKING:
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
 
+_AROUND: Final = 40
+"""How many characters are shown on each side of a match."""
+
 
 def text_filter(client: Client, text: str) -> Callable[[Task], bool]:
     """Returns a `where` filter for tasks with `text` in their arguments, or as their key."""
-    # Arguments are searched as JSON, which escapes quotes and backslashes. Accept both a value as
-    # the user knows it, and a piece of JSON such as `"order": 123`, with or without the space.
     text = text.strip()
-    escaped = _as_json(text)[1:-1]
-    compact = re.sub(r'(?<=":)\s+|(?<=,)\s+(?=")', "", text)
-    spellings = {_fold(text), _fold(escaped), _fold(compact)}
+    spellings = _spellings(text)
 
     def matches(task: Task) -> bool:
         # Skip the unique key too, since only the arguments can tell whether it holds a secret.
@@ -46,6 +45,23 @@ def text_filter(client: Client, text: str) -> Callable[[Task], bool]:
         return task.spec.unique == unique_digest(task.name, text, task.spec.tenant)
 
     return matches
+
+
+def matching_part(masked_args: object, text: str) -> str:
+    """Returns the part of a task's arguments around the first match, or else their start."""
+    arguments = _as_json(masked_args)
+    places = [_fold(arguments).find(spelling) for spelling in _spellings(text.strip())]
+    place = min((one for one in places if one >= 0), default=0)
+    start, end = max(0, place - _AROUND), place + len(text) + _AROUND
+    return f"{'…' if start else ''}{arguments[start:end]}{'…' if arguments[end:] else ''}"
+
+
+def _spellings(text: str) -> set[str]:
+    # Arguments are searched as JSON, which escapes quotes and backslashes. Accept both a value as
+    # the user knows it, and a piece of JSON such as `"order": 123`, with or without the space.
+    escaped = _as_json(text)[1:-1]
+    compact = re.sub(r'(?<=":)\s+|(?<=,)\s+(?=")', "", text)
+    return {_fold(text), _fold(escaped), _fold(compact)}
 
 
 def describe_search(page: TaskPage, *, is_first_page: bool) -> str:

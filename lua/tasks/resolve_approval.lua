@@ -19,7 +19,8 @@ Returns  {"ok"}                 the decision was stored. A handler resumes, and 
          {"other", key}         the task waits for a different approval: nothing was changed
          {"several"}            several alternatives of one ctx.wait_first match; pass `key`
          {"later", key}         `request` is needed for this approval: nothing was changed
-         {"state", state}       the task does not wait for an approval: nothing was changed
+         {"state", state, last} the task does not wait for an approval: nothing was changed. `last`
+                                is its last decision, such as "rejected by ann", or ""
          {"missing"}            there is no such task
          {"foreign"}            the task's record was not written by coordq
 ]]
@@ -52,6 +53,18 @@ local function log_decision(task)
   redis.pcall('PEXPIRE', key, KEPT_MS)
 end
 
+-- Returns a text such as "rejected by ann" from the end of the task's log, or "".
+local function last_decision(task)
+  local lines = redis.pcall('LRANGE', KEYS[1] .. 'log:' .. task.id, -100, -1)
+  for at = #lines, 1, -1 do
+    local line = lines[at]
+    local decision = string.match(line, '^approved by [^:]*')
+      or string.match(line, '^rejected by [^:]*')
+    if decision then return string.sub(decision, 1, 200) end
+  end
+  return ''
+end
+
 -- Returns nil if the pending approval `wait` matches the caller's `key` and `request`. Otherwise
 -- returns that approval's key, for the "other" reply.
 local function key_if_not_meant(task, wait)
@@ -81,7 +94,7 @@ if not task then
 end
 local wait = waits.get(task)
 local pending = open_conditions(task, wait, 'approval')
-if #pending == 0 then return { 'state', task.state } end
+if #pending == 0 then return { 'state', task.state, last_decision(task) } end
 local meant = {}
 for _, approval in ipairs(pending) do
   if not key_if_not_meant(task, approval) then meant[#meant + 1] = approval end

@@ -24,7 +24,7 @@ from coordq.fleet.bus.calls.queries import describe_lags
 from coordq.interfaces.dashboard.fields import FIELD_PREFIX, ZONE_SUFFIX
 from coordq.interfaces.dashboard.page import PAGE_SIZE
 from coordq.interfaces.text_format import format_size, format_whole_seconds, json_text, value_text
-from coordq.work.tasks.catalog.model import options_to_show
+from coordq.work.tasks.catalog.model import describe_options
 from coordq.work.tasks.model import format_attempt, format_failed_step, format_state
 
 TEXT_MAX: Final = 400
@@ -94,7 +94,7 @@ TEMPLATES.globals.update(
     format_attempt=format_attempt,
     format_failed_step=format_failed_step,
     format_state=format_state,
-    options_to_show=options_to_show,
+    describe_options=describe_options,
 )
 TEMPLATES.tests["error"] = lambda value: isinstance(value, CoordqError)
 TEMPLATES.filters |= {

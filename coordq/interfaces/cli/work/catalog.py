@@ -11,7 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_names import complete_task_name
 from coordq.interfaces.cli.views.table import print_block, print_fields, print_json
 from coordq.interfaces.text_format import json_text
-from coordq.work.tasks.catalog.model import options_to_show
+from coordq.work.tasks.catalog.model import describe_options
 
 if TYPE_CHECKING:
     from coordq.work.tasks.catalog.model import TaskDefinition
@@ -43,7 +43,7 @@ def _facts(definition: TaskDefinition) -> list[tuple[str, str]]:
     agent = definition.agent if definition.is_live else f"{definition.agent} (no workers)"
     options = [
         (name, value if isinstance(value, str) else json_text(value))
-        for name, value in options_to_show(definition).items()
+        for name, value in describe_options(definition).items()
     ]
     return [("agent", agent), *options]
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from coordq._sync.client import Client
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import SCANNED_MAX
 from coordq.interfaces.dashboard.pictures import draw_flow
 from coordq.work.flows.api import STATES
 from coordq.work.flows.render.graph import graph_of_view
@@ -16,8 +17,13 @@ from coordq.work.flows.status.view import FlowView, NodeView
 
 def _flows(visit: Visit) -> Context:
     filters = {name: visit.params[name].strip() for name in ("state", "name")}
-    flows = visit.attempt(visit.slice_of, visit.client.flows.list, **filters)
+    flows = visit.attempt(visit.slice_of, _find_flows, client=visit.client, **filters)
     return {"flows": flows, "tabs": {"": "All"} | {state: state.capitalize() for state in STATES}}
+
+
+def _find_flows(client: Client, state: str, name: str, limit: int) -> list[FlowView]:
+    flows = client.flows.list(state=state, limit=max(limit, SCANNED_MAX) if name else limit)
+    return [flow for flow in flows if name.casefold() in flow.name.casefold()][:limit]
 
 
 def _read_flow(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from heapq import merge
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -11,8 +13,8 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.ids import as_id
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
-from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
-from coordq.interfaces.dashboard.pages.filters import paging, read_filters, task_list
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import fixed_times, paging, read_filters, task_list
 from coordq.interfaces.dashboard.pages.selection import ask_about, confirmed_ids
 from coordq.interfaces.job_overview import read_job_overview
 from coordq.interfaces.masking import TaskMask
@@ -28,7 +30,7 @@ from coordq.interfaces.task_history import (
     with_plan_items,
 )
 from coordq.interfaces.text_format import json_text
-from coordq.interfaces.text_search import describe_search, text_filter
+from coordq.interfaces.text_search import describe_search, matching_part, text_filter
 from coordq.work.journal.timeline import ListedStep, list_steps
 from coordq.work.tasks.model import HELD, RETRYING, TaskState
 from coordq.work.tasks.options.builtin_names import PLAN, VERDICT
@@ -72,11 +74,33 @@ def _find(visit: Visit) -> Context:
     page = visit.client.tasks.list(large_results=False, **filters, **paging(visit))
     is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
     oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
-    return task_list(visit, page, filters) | {
+    found = task_list(visit, page, filters)
+    if text:
+        found |= _with_earlier_hits(visit, found["tasks"], page.cursor, filters)
+    return found | {
         "is_filtered": bool(filters),
         "search": text and describe_search(page, is_first_page=not visit.params["cursor"]),
         "oldest": oldest,
         "history_start_ms": history_start_ms(visit.client, filters.get("state")),
+    }
+
+
+def _with_earlier_hits(
+    visit: Visit, new: Sequence[Task], cursor: str | None, filters: Context
+) -> Context:
+    """Puts the hits of a search's earlier pages first. Their IDs travel in the URL."""
+    params, client = visit.params, visit.client
+    hits = {}
+    for task_id in params["hits"].split()[:PAGE_SIZE] if params["cursor"] else ():
+        with suppress(TaskNotFound):
+            hits[task_id] = TaskMask(client, client.tasks.get(task_id, load_blobs=False)).task()
+    hits |= {task.id: task for task in new}
+    # After a full page, the link leads to the next page instead.
+    carried = " ".join(hits) if len(hits) < PAGE_SIZE else ""
+    return {
+        "tasks": list(hits.values()),
+        "next": cursor and visit.url(cursor=cursor, hits=carried, **fixed_times(filters)),
+        "matches": {task.id: matching_part(task.args, params["q"]) for task in hits.values()},
     }
 
 
@@ -155,7 +179,10 @@ def _verdict(visit: Visit, task: Task, mask: TaskMask) -> Verdict | None:
 
 
 def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
-    """Reads all steps and a page of the spawned tasks, in the order in which they began."""
+    """Reads all steps, and a page of the spawned tasks.
+
+    The steps keep the order of the journal, which `coordq show` and a retry from a step use too.
+    """
     tasks = visit.client.tasks
     rows = [
         _Span(
@@ -170,16 +197,23 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
     child_ids = with_plan_items(visit.client, tasks.children(task.id))
     children = visit.slice(list(child_ids.items()), "children")
     spawned = [_child(visit, key, child_id) for key, child_id in children.rows]
-    rows += [_cover_items(row, spawned) for row in spawned]
-    rows.sort(key=lambda row: row.start_ms or inf)
-    first_ms = rows[0].start_ms if rows else 0
+    spawned = sorted((_cover_items(row, spawned) for row in spawned), key=_start_of)
+    rows = list(merge(rows, spawned, key=_start_of))
+    first_ms = min((row.start_ms for row in rows if row.start_ms), default=0)
     return {
         "timeline": visit.slice(rows, "steps", TIMELINE_ROWS),
+        "labels": {
+            row.listed.step_id: row.key for row in rows if row.listed and row.listed.step.summary
+        },
         "children": children,
         "first_ms": first_ms,
         "length_ms": max([1, *(row.start_ms + row.duration_ms - first_ms for row in rows)]),
         "costliest": max(rows, key=lambda row: row.cost, default=None),
     }
+
+
+def _start_of(row: _Span) -> float:
+    return row.start_ms or inf
 
 
 def _child(visit: Visit, key: str, task_id: str) -> _Span:

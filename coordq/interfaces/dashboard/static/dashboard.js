@@ -65,8 +65,19 @@ async function update() {
   if (hadFocus && document.activeElement === document.body) content.focus({ preventScroll: true });
 }
 
+// A large graph opens at its first failed node.
+function showFailedNode() {
+  const box = content.querySelector(".picture .box.bad");
+  if (!box) return;
+  const picture = box.closest(".picture");
+  const node = box.getBoundingClientRect(), frame = picture.getBoundingClientRect();
+  const left = node.x - frame.x - (frame.width - node.width) / 2;
+  picture.scrollBy({ left, top: node.y - frame.y - (frame.height - node.height) / 2 });
+}
+
 async function keepUpdating() {
   if (!content.dataset.version) await update();
+  showFailedNode();
   for (;;) {
     await sleep(UPDATE_MS);
     if (isWatched()) await update();
@@ -154,11 +165,15 @@ const printable = (text) =>
 
 function showOutput(pre, steps, error) {
   const isAtEnd = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 20;
+  const labels = new Map(Object.entries(JSON.parse(pre.parentElement.dataset.labels)));
   pre.replaceChildren();
   for (const [step, chunks] of [...steps, ["", [error ?? ""]]]) {
     const text = chunks.join("");
     if (!text) continue;
-    const name = printable(step).replace(/#1$/, ""); // only repeats of a step are numbered
+    // An agent's step has a generated key, and gets its label when it has ended.
+    const isGenerated = /\/\d+\/model|\]#\d+$|[0-9a-f]{10}/.test(step) && labels.size;
+    const known = labels.get(step) ?? (isGenerated ? "latest call" : step);
+    const name = printable(known).replace(/#1$/, ""); // only repeats of a step are numbered
     const label = Object.assign(document.createElement("b"), { textContent: name });
     const left = text.length - OUTPUT_MAX;
     const cut = left > 0 ? `… ${left.toLocaleString("en")} earlier characters …\n` : "";
@@ -169,11 +184,13 @@ function showOutput(pre, steps, error) {
 
 async function followOutput() {
   const steps = new Map();
-  let cursor = "", readVersion = null;
+  let cursor = "", readVersion = null, shownLabels = null, error;
   for (; ; await sleep(OUTPUT_MS)) {
     const card = document.getElementById("output");
     if (!card || !isWatched()) continue;
-    const { url, state, taskVersion } = card.dataset;
+    const { url, state, taskVersion, labels } = card.dataset;
+    if (shownLabels !== labels && steps.size) showOutput(card.querySelector("pre"), steps, error);
+    shownLabels = labels;
     if (readVersion === taskVersion) continue;
     const page = await fetch(`${url}&after=${cursor}`).then((one) => one.json()).catch(() => null);
     if (!page) {
@@ -185,7 +202,8 @@ async function followOutput() {
       if (text === null) steps.get(step).splice(index);
       else steps.get(step)[index] = text;
     }
-    if (page.error || page.items.length) showOutput(card.querySelector("pre"), steps, page.error);
+    error = page.error;
+    if (error || page.items.length) showOutput(card.querySelector("pre"), steps, error);
     // A task that does not run emits nothing until it changes.
     const isIdle = page.error || page.has_ended || (state !== "running" && !page.items.length);
     if (isIdle) readVersion = taskVersion;

@@ -159,6 +159,8 @@ def resolve_approval(
             case "state":
                 state = BY_LETTER[reply[1]].value
                 other = "it waits for something else" if state == "suspended" else f"it is {state}"
+                if decision := "".join(reply[2:]):
+                    other = f"it was {decision}, and your answer was not recorded"
                 raise Conflict(
                     f"Task {task_id} does not wait for an approval: {other}.",
                     id=task_id,

@@ -10,9 +10,10 @@ from typing import Any
 from coordq.base.json_fields import JSONFields, plain, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import did_you_mean
-from coordq.errors import NotFound
+from coordq.errors import InvalidOption, NotFound
 from coordq.work.tasks.catalog.declared_options import Declaration
 from coordq.work.tasks.end_notices import own_headers
+from coordq.work.tasks.options.backoff import decode_backoff, describe_backoff
 from coordq.work.tasks.options.model import options_to_json
 
 
@@ -50,6 +51,15 @@ def options_to_show(definition: TaskDefinition) -> dict[str, Any]:
     shown = dict(definition.options)
     if headers := own_headers(shown.pop("headers", None)):
         shown["headers"] = headers
+    return shown
+
+
+def describe_options(definition: TaskDefinition) -> dict[str, Any]:
+    """Returns `options_to_show` for people, with the backoff in words."""
+    shown = options_to_show(definition)
+    if "backoff" in shown:
+        with suppress(InvalidOption):
+            shown["backoff"] = describe_backoff(decode_backoff(str(shown["backoff"])))
     return shown
 
 

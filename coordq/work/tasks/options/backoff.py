@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Literal
 
-from coordq.base.durations import Duration, as_seconds
+from coordq.base.durations import Duration, as_seconds, format_duration
 from coordq.base.names import check_choice
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
@@ -178,6 +178,15 @@ def encode_backoff(backoff: Backoff) -> str:
         return f"c:{_write_ms(backoff.base)}:{jitter}"
     factor = repr(backoff.factor).removesuffix(".0")
     return f"e:{_write_ms(backoff.base)}:{factor}:{_write_ms(backoff.max)}:{jitter}"
+
+
+def describe_backoff(backoff: Backoff) -> str:
+    """Returns the policy in words, such as "1s to 10m, times 2, equal jitter"."""
+    delays = [format_duration(1000 * delay) for delay in backoff.delays or [backoff.base]]
+    text = ", ".join(delays)
+    if backoff.kind == "exponential":
+        text += f" to {format_duration(1000 * backoff.max)}, times {backoff.factor:g}"
+    return text if backoff.jitter == "none" else f"{text}, {backoff.jitter} jitter"
 
 
 def decode_backoff(text: str) -> Backoff:

@@ -81,7 +81,7 @@ def test_an_approval_is_given_once(shard: ShardClient) -> None:
     held = suspended_task(shard, wait("approval"))
     resolve(shard, held.id)
 
-    with pytest.raises(Conflict, match="does not wait for an approval: it is ready"):
+    with pytest.raises(Conflict, match="does not wait for an approval: it was approved by"):
         resolve(shard, held.id, approved=False)
     assert wait_result(shard, held.id)["value"] is None
 
