@@ -931,7 +931,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
                 budget has stopped are retried too.
-            from_step: Runs this step again, and everything after it: "draft", or "draft#2" if
+            from_step: Runs this step again, and what began after it: "draft", or "draft#2" if
                 several steps have that key. The task must be held or have ended, and may have
                 succeeded. Children that were spawned after the step are cancelled first.
             expected_version: With `from_step`, the `version` from `preview_retry`.

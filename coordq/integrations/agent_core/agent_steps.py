@@ -6,6 +6,7 @@ because those retries would bypass the rate limits and hide an HTTP 429 from oth
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
 import pkgutil
@@ -19,6 +20,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
@@ -27,6 +29,7 @@ from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.agent_core.agent_events import emit_approval
 from coordq.work.handlers.context import Context
 from coordq.work.jobs.spending import MODEL_NAME_MAX
+from coordq.work.journal.model import STEP
 from coordq.work.limits.model import check_limits
 from coordq.work.replay.current import current_context, refuse_agent
 from coordq.work.replay.errors.final_errors import is_replayed, mark_final
@@ -118,6 +121,26 @@ def explaining_waits(tool: str, advice: str) -> Iterator[None]:
         raise InvalidInput(message, code=error.code) from error
 
 
+async def finish_sync_tool(tool: Callable[[], Any]) -> Any:
+    """Calls a sync tool inside its step, and lets it finish even if a parallel tool fails.
+
+    The framework then cancels the call, but cannot stop its thread. If the step ended without a
+    result, a retry would repeat what the thread has done.
+    """
+    if asyncio._get_running_loop() is None:  # noqa: SLF001 - it does not raise
+        return await tool()  # A sync graph waits for its threads.
+    step = current_context()._step  # noqa: SLF001 - internal API
+    call = BackgroundTasks.start_awaited(tool())
+    while not call.done():  # LangGraph cancels twice.
+        try:
+            await asyncio.wait([call])
+        except asyncio.CancelledError:
+            if step is None or step.scope.run.is_stopped or not step.scope.has_new_failure():
+                await cancel_and_wait(call)
+                raise
+    return await call
+
+
 # -- Building step keys ----------------------------------------------------------------------------
 
 
@@ -129,6 +152,13 @@ def short_key(key: str) -> str:
 def numbered_key(key: str, number: int) -> str:
     """Returns the step key for the nth use of a key: `key`, `key 2`, and so on."""
     return short_key(key if number == 1 else f"{key} {number}")
+
+
+def is_stored(ctx: Context, key: str) -> bool:
+    """Returns whether an earlier run has stored the outcome of a step with this key."""
+    outer = ctx._enclosing  # noqa: SLF001 - internal API
+    step_id = f"{outer.id}/{key}#1" if outer else f"{key}#1"
+    return f"{STEP} {step_id}" in ctx._durable_run("step").journal.outcomes  # noqa: SLF001
 
 
 def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None) -> str:

@@ -153,6 +153,9 @@ class _ToolCall:
         others, group = self._roots(), self._group
         state = ToolState(context, self._place, _NO_STEP, code, others=others, group=group)
         attempt = partial(self._attempt, is_first=key == self.key)
+        is_sync = getattr(tool, "func", None) and not getattr(tool, "coroutine", None)
+        if is_sync and self.is_in_tool_node:
+            attempt = partial(agent_steps.finish_sync_tool, attempt)
         step = with_summary(self.ctx.step, tool_summary(self.name, self.args, self.outer.node))
         with self.outer.run.as_framework_call():
             run_step = partial(step, key, state.record, attempt)

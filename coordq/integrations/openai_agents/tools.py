@@ -16,7 +16,11 @@ from pydantic_core import to_jsonable_python
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
-from coordq.integrations.agent_core.agent_steps import explaining_waits, unsupported
+from coordq.integrations.agent_core.agent_steps import (
+    explaining_waits,
+    finish_sync_tool,
+    unsupported,
+)
 from coordq.integrations.agent_core.step_summaries import note_result, tool_summary, with_summary
 from coordq.integrations.agent_core.tool_objects import ToolState
 from coordq.integrations.agent_core.tool_state import allowing_changes
@@ -204,6 +208,8 @@ async def _invoke(
             code = [getattr(tool, "__wrapped__", tool.on_invoke_tool)]
             state = ToolState(call.context, f"the tool {tool.name!r}", "add @without_step", code)
             attempt = partial(_call_in_step, run, tool, call, arguments)
+            if getattr(tool.on_invoke_tool, "__agents_sync_function_tool__", False):
+                attempt = partial(finish_sync_tool, attempt)
             stored = await state.restore(run.ctx, step(run.key(label), state.record, attempt))
             return _load(tool, stored)
     except Suspended as end:

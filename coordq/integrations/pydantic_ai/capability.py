@@ -22,9 +22,11 @@ from collections.abc import (
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, Final
 
 import pydantic_ai as ai
+from pydantic import ValidationError
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.exceptions import ContentFilterError, ModelConnectionError
@@ -44,7 +46,12 @@ from coordq.integrations.agent_core.listener_calls import (
     ListenerCall,
 )
 from coordq.integrations.agent_core.run_names import start_run
-from coordq.integrations.agent_core.step_summaries import note_answer, tool_summary, with_summary
+from coordq.integrations.agent_core.step_summaries import (
+    note_answer,
+    note_result,
+    tool_summary,
+    with_summary,
+)
 from coordq.integrations.agent_core.tool_objects import ToolState
 from coordq.integrations.agent_core.tool_state import allowing_changes
 from coordq.integrations.pydantic_ai import retries, tool_events
@@ -273,6 +280,17 @@ class CoordqDurability(CapabilityBase):
             ctx, request_context=request_context, error=error
         )
 
+    async def wrap_tool_validate(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
+        """Stores a call with invalid arguments as a step, so that the timeline shows it."""
+        try:
+            return await super().wrap_tool_validate(ctx, **call)
+        except (ValidationError, ai.ModelRetry) as error:
+            if task := find_awaitable_context():
+                part = call["call"]
+                key = _key(self.name, ctx, f"invalid {part.tool_name}[{part.tool_call_id}]")
+                await _current_steps().note_invalid_call(task, key, part, error)
+            raise
+
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         """Runs a tool.
 
@@ -436,7 +454,10 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         if isinstance(operation_id, durable.ToolsetCallToolId):
             workaround = "make the tool async and give it durable=False"
-            state = ToolState(run.deps, f"the tool {label!r}", workaround, [function_of(params)])
+            function = function_of(params)
+            state = ToolState(run.deps, f"the tool {label!r}", workaround, [function])
+            if function is not None and not iscoroutinefunction(function):
+                body = partial(agent_steps.finish_sync_tool, body)
             steps = _current_steps()
             operation = _Operation(partial(steps.start_tool, run, partial(state.record, body)))
             operation.summary = tool_summary(label, params.tool_args)
@@ -498,6 +519,26 @@ class _AgentSteps:
             await check_workspace(run.workspace)
             self._has_checked_workspace = True
         return await tool()
+
+    async def note_invalid_call(
+        self, ctx: Context, key: str, call: ai.ToolCallPart, error: Exception
+    ) -> None:
+        """Stores a step that only describes the call, unless a replayed turn has none."""
+        # Journals of earlier releases lack this step, and a replay must not add one in between.
+        is_new_turn = bool(self.model_calls) and self.model_calls[-1]
+        if not is_new_turn and not agent_steps.is_stored(ctx, key):
+            return
+        text = str(error)
+        if isinstance(error, ValidationError):
+            text = "; ".join(
+                f"{'.'.join(map(str, one['loc'])) or 'arguments'}: {one['msg']}"
+                for one in error.errors()
+            )
+
+        async def describe() -> None:
+            note_result(f"Invalid arguments. {text}", is_error=True)
+
+        await with_summary(ctx.step, tool_summary(call.tool_name, call.args or {}))(key, describe)
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
         # A repeated step key normally gets the next number. But when a Pydantic AI hook retries a

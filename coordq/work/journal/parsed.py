@@ -355,15 +355,15 @@ class ParsedJournal:
 
     def _apply_rewind(self, entry: Entry) -> None:
         body = read_json(entry.body)
-        self.rewind(entry.id, body["from"])
+        self.rewind(entry.id, body["from"], body.get("kept", ()))
         # As after a hand-over, the code before the step has run.
         self.last_event, self.went_on_after = HAND_OVER, entry.number - 1
         self.has_emitted_before_rewind = "" in body["emitters"]
         steps = filter(None, body["emitters"])
         self.dropped_emitters = {step for step in steps if f"{STEP} {step}" not in self.outcomes}
 
-    def rewind(self, step_id: str, number: int) -> list[Entry]:
-        """Discards a step and every call that ended after it.
+    def rewind(self, step_id: str, number: int, kept: Container[str] = ()) -> list[Entry]:
+        """Discards a step and every call that ended after it, apart from the calls in `kept`.
 
         `number` is the position of the step's last entry in the journal. Returns the last entry of
         each discarded call, in journal order.
@@ -372,7 +372,7 @@ class ParsedJournal:
         dropped = {
             call
             for call, entry in calls.items()
-            if entry.number >= number or entry.id.startswith(f"{step_id}/")
+            if (entry.number >= number and call not in kept) or entry.id.startswith(f"{step_id}/")
         }
         self._forget(dropped)
         self.patches = _before(number, self.patches)
@@ -491,7 +491,14 @@ class ParsedJournal:
     def last_attempts(self) -> list[Entry]:
         """Returns the last entry of each step, in the order of the journal."""
         retrying = {call: attempts[max(attempts)] for call, attempts in self.retries.items()}
-        steps = [entry for entry in (retrying | self.outcomes).values() if entry.kind == STEP]
+        # A framework cancels the other tools of a turn when one fails. They have run all the same.
+        interrupted = {
+            call: entry
+            for call, entry in self._tentative.items()
+            if entry.attempt and entry.summary and entry.summary[0] == "tool"
+        }
+        calls = interrupted | retrying | self.outcomes
+        steps = [entry for entry in calls.values() if entry.kind == STEP]
         return sorted(steps, key=lambda entry: entry.number)
 
     def step_record(self, last: Entry) -> StepRecord:

@@ -422,6 +422,10 @@ class Scope:
         """Returns whether nothing runs in parallel with this call, so it needs no ordering."""
         return not call.is_in_branch and not self._branches and len(self.open_calls) == 1
 
+    def has_new_failure(self) -> bool:
+        """Returns whether a call has failed, and the handler has made no call since."""
+        return FAILED in self._unhandled.values()
+
     def has_made_calls(self, branch: object) -> bool:
         """Returns whether a running asyncio task has called a step, a spawn or a wait."""
         return branch in self._branches

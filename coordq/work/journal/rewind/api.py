@@ -29,6 +29,7 @@ from coordq.work.journal.rewind.model import (
     RewindPlan,
     RewindPreview,
     awaited_tasks,
+    calls_beside,
     cannot_rewind,
     find_step,
     list_agent_steps,
@@ -86,15 +87,19 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
         rows = list_agent_steps(journal)
         names = {one.id: step_name(one.id) for one in journal.last_attempts() if not one.summary}
         names |= {row.step_id: row.label for row in rows}
-        targets = {row.retry_from: row.label for row in rows}
-        dropped = journal.rewind(step.id, step.number)
+        targets = {row.retry_from: row for row in rows}
+        # `step` may be only the record of a tool's start.
+        chosen_id = targets[step.id].step_id if step.id in targets else step.id
+        chosen = next(entry for entry in journal.last_attempts() if entry.id == chosen_id)
+        kept = calls_beside(journal, chosen, since=step.number)
+        dropped = journal.rewind(step.id, step.number, set(kept))
         child_ids = spawned_ids(dropped) - spawned_ids(journal.outcomes.values())
         withdrawn_waits = tuple(name_wait(wait, is_held=task.held) for wait in open_waits)
     children = await _with_descendants(engine, task_id, child_ids)
     preview = RewindPreview(
         id=task_id,
         version=task.version,
-        from_step=targets.get(step.id, step_name(step.id)),
+        from_step=targets[step.id].label if step.id in targets else step_name(step.id),
         steps=tuple(
             names[entry.id] for entry in dropped if entry.kind == STEP and entry.id in names
         ),
@@ -107,7 +112,7 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
     )
     nodes = _unsuccessful_nodes(task, children)
     needed = await _needed_again(engine, task, journal, dropped)
-    return RewindPlan(task, step, preview, children, nodes, needed, versions, journal.length)
+    return RewindPlan(task, step, preview, children, nodes, needed, versions, journal.length, kept)
 
 
 async def _check_state(engine: AsyncEngine, details: TaskDetails) -> None:
@@ -158,6 +163,7 @@ async def rewind(
     call = rewind_task(
         await _after_tries(engine, plan),
         plan.step,
+        kept=plan.kept,
         emitters=await _read_emitters(engine, task_id),
         versions=plan.versions,
         dropped_nodes=plan.dropped_nodes,

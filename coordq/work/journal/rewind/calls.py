@@ -21,6 +21,7 @@ def rewind_task(
     task: Task,
     step: Entry,
     *,
+    kept: Sequence[str] = (),
     emitters: Sequence[str] = (),
     versions: Mapping[str, int] | None = None,
     dropped_nodes: Sequence[str] = (),
@@ -28,13 +29,13 @@ def rewind_task(
     changes: str = "",
     on_full: str = "wait",
 ) -> Call[RequeueAnswer]:
-    """Discards the stored results of a step and of all later calls, and requeues the task.
+    """Discards the results of a step and of all later calls but `kept`, and requeues the task.
 
     The reply is the same as for a requeue, with the extra status "changed" if a task has changed
     since it was read.
     """
     shard = shard_of(task.id)
-    body = {"from": step.number, "emitters": emitters}
+    body = {"from": step.number, "kept": kept, "emitters": emitters}
     entry = Entry(REWIND, step.id, body=to_json(body))
     nearby = [pair for pair in (versions or {}).items() if shard_of(pair[0]) == shard]
     expected = to_json({task.id: task.version, **dict(nearby[:OTHERS_MAX])})

@@ -25,6 +25,8 @@ from coordq.work.journal.timeline import ListedStep, list_steps
 from coordq.work.tasks.model import Task, TaskState, step_name
 
 NAMED_MAX: Final = 20
+_TOGETHER_MS: Final = 100
+"""How long after a step has ended a call may begin that the handler made at the same time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,8 @@ class RewindPlan:
     The rewind script compares the versions to detect changes since the plan was made.
     """
     journal_length: int
+    kept: Sequence[str]
+    """The calls that are kept although they ended after the step. See `calls_beside`."""
 
 
 def cannot_rewind(task: Task, reason: str, advice: str = "Enqueue a new task instead") -> Conflict:
@@ -119,6 +123,42 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
     hint = did_you_mean(name, names) or "."
     known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
     raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")
+
+
+def calls_beside(journal: ParsedJournal, step: Entry, since: int) -> list[str]:
+    """Returns the successful steps that ran in parallel with `step`, and the calls inside them.
+
+    The handler made them before it had the outcome of `step`, so they cannot depend on it. Only
+    entries after the number `since` are considered.
+    """
+    kept: list[Entry] = []
+    later = [entry for entry in journal.calls() if entry.number >= since]
+    for entry in later:
+        if entry.changes:
+            break  # From here on, a step would restore files that the dropped steps have written.
+        has_succeeded = entry.kind == STEP and entry.status == SUCCEEDED
+        if has_succeeded and entry.number > since and _is_beside(journal, entry, step):
+            kept.append(entry)
+    ids = {entry.id for entry in kept}
+    for entry in reversed(later):  # A step ends after the calls inside it.
+        if entry.parent in ids:
+            ids.add(entry.id)
+            kept.append(entry)
+    return list(dict.fromkeys(entry.call for entry in kept))
+
+
+def _is_beside(journal: ParsedJournal, entry: Entry, step: Entry) -> bool:
+    if entry.id == step.id or step.id.startswith(f"{entry.id}/"):
+        return False
+    if entry.parent and not step.id.startswith(f"{entry.parent}/"):
+        return False  # The step around it decides.
+    if not entry.parallel:
+        return False
+    if entry.after:
+        received = journal.outcomes.get(entry.after)
+        return received is not None and received.number < step.number
+    # The first calls of a run have no `after`, even if the run has begun at a later checkpoint.
+    return entry.ended_ms - entry.duration_ms < step.ended_ms + _TOGETHER_MS
 
 
 def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:

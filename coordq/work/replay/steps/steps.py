@@ -298,6 +298,8 @@ class Steps:
         self.timeouts: dict[StepCall, asyncio.Timeout] = {}
         """The timeouts of the running steps."""
         self._loop_of_timeouts: asyncio.AbstractEventLoop | None = None
+        self.has_cancelled_tool = False
+        """Whether a tool was cancelled. Its entry is then stored for the timeline, in any case."""
         self.spent_tokens = 0.0
         """The tokens that steps have reported with `ctx.spend` in this run."""
         self.limits: StepLimits | None = None
@@ -815,6 +817,8 @@ class Steps:
             self._run.output.earlier_emitters.discard(step.id)
         else:
             step.scope.close(step, outcome)
+            if isinstance(outcome, asyncio.CancelledError) and step.summary:
+                self.has_cancelled_tool |= step.summary.kind == "tool"
         if step.parent is None and not step.section_id:
             self._run.checkpoints.completed(f"step {step.key}")
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:

@@ -28,6 +28,7 @@ from coordq.work.journal.rewind.model import (
     RewindPlan,
     RewindPreview,
     awaited_tasks,
+    calls_beside,
     cannot_rewind,
     find_step,
     list_agent_steps,
@@ -89,15 +90,19 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
         rows = list_agent_steps(journal)
         names = {one.id: step_name(one.id) for one in journal.last_attempts() if not one.summary}
         names |= {row.step_id: row.label for row in rows}
-        targets = {row.retry_from: row.label for row in rows}
-        dropped = journal.rewind(step.id, step.number)
+        targets = {row.retry_from: row for row in rows}
+        # `step` may be only the record of a tool's start.
+        chosen_id = targets[step.id].step_id if step.id in targets else step.id
+        chosen = next(entry for entry in journal.last_attempts() if entry.id == chosen_id)
+        kept = calls_beside(journal, chosen, since=step.number)
+        dropped = journal.rewind(step.id, step.number, set(kept))
         child_ids = spawned_ids(dropped) - spawned_ids(journal.outcomes.values())
         withdrawn_waits = tuple(name_wait(wait, is_held=task.held) for wait in open_waits)
     children = _with_descendants(engine, task_id, child_ids)
     preview = RewindPreview(
         id=task_id,
         version=task.version,
-        from_step=targets.get(step.id, step_name(step.id)),
+        from_step=targets[step.id].label if step.id in targets else step_name(step.id),
         steps=tuple(
             names[entry.id] for entry in dropped if entry.kind == STEP and entry.id in names
         ),
@@ -110,7 +115,7 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     )
     nodes = _unsuccessful_nodes(task, children)
     needed = _needed_again(engine, task, journal, dropped)
-    return RewindPlan(task, step, preview, children, nodes, needed, versions, journal.length)
+    return RewindPlan(task, step, preview, children, nodes, needed, versions, journal.length, kept)
 
 
 def _check_state(engine: Engine, details: TaskDetails) -> None:
@@ -161,6 +166,7 @@ def rewind(
     call = rewind_task(
         _after_tries(engine, plan),
         plan.step,
+        kept=plan.kept,
         emitters=_read_emitters(engine, task_id),
         versions=plan.versions,
         dropped_nodes=plan.dropped_nodes,
