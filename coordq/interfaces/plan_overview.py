@@ -34,7 +34,7 @@ class PlanSpending(JSONFields):
 
 
 @dataclass(frozen=True, slots=True)
-class Reopening(JSONFields):
+class EarlierRound(JSONFields):
     """The edit that has ended a round of an item, such as a reviewer's rejection."""
 
     round: int
@@ -76,7 +76,7 @@ def read_spending(client: Client, plan: PlanCopy) -> PlanSpending:
     return PlanSpending(of_jobs, dict(agents), budget)
 
 
-def reopenings(plan: PlanCopy, item: str) -> list[Reopening]:
+def earlier_rounds(plan: PlanCopy, item: str) -> list[EarlierRound]:
     """Returns the earlier rounds of an item that its history still has, oldest first."""
     edits: dict[tuple[str, int], dict[str, object]] = {}
     for change in plan.history(item):
@@ -85,5 +85,5 @@ def reopenings(plan: PlanCopy, item: str) -> list[Reopening]:
     for (by, _), edit in edits.items():
         if isinstance(number := edit.get("round"), int) and number > 1:
             reason, task_id = str(edit.get("reason") or ""), str(edit.get("earlier_task_id") or "")
-            found.append(Reopening(number - 1, by, reason, task_id))
+            found.append(EarlierRound(number - 1, by, reason, task_id))
     return found

@@ -14,7 +14,7 @@ from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
 from coordq.interfaces.masking import TaskMask, mask_edits
-from coordq.interfaces.plan_overview import read_spending, reopenings
+from coordq.interfaces.plan_overview import read_spending, earlier_rounds
 from coordq.interfaces.task_history import count_restarts
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
@@ -91,7 +91,7 @@ def _read_plan(client: Client, name: str) -> Context:
             "agents": _work_by_agent(cards, spending.agents),
             "absent": _find_absent_assignees(client, cards),
             "spending": spending,
-            "rounds": {item.id: reopenings(plan, item.id) for item in plan if item.round != 1},
+            "rounds": {item.id: earlier_rounds(plan, item.id) for item in plan if item.round != 1},
             "conflicts": mask_edits(plan.conflicts())[::-1],
         }
 
