@@ -14,7 +14,7 @@ from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
 from coordq.interfaces.masking import TaskMask, mask_edits
-from coordq.interfaces.plan_overview import read_spending, earlier_rounds
+from coordq.interfaces.plan_overview import earlier_rounds, read_spending
 from coordq.interfaces.task_history import count_restarts
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
