@@ -62,7 +62,9 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
             if type(value) not in FLAT and (why := why_not_json(key, value)):
                 raise _refused(name, why)
     try:
-        text = to_json(args)
+        # For a subclass, pydantic-core sets up more state on first use. It holds native locks
+        # meanwhile, and a handler's fork that inherited one would hang here.
+        text = to_json(dict(args))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise _refused(name, _reason(error)) from error
     if len(text) > size_max:

@@ -82,7 +82,8 @@ class NetworkCaller:
     def dashboard(self, path: str, **form: str) -> str:
         server = self._servers["web"]
         login = server.send(self._name, "/", data={"token": token(self._name)})
-        headers = {"Cookie": login.headers["set-cookie"].partition(";")[0], "HX-Request": "true"}
+        cookie = login.headers.get("set-cookie", "")  # A restricted token gets none.
+        headers = {"Cookie": cookie.partition(";")[0], "HX-Request": "true"}
         answer = server.send(
             self._name, path, "POST" if form else "GET", data=form, headers=headers
         )

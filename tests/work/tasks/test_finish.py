@@ -171,9 +171,13 @@ def test_a_late_outcome_is_stale(shard: ShardClient, kind: str) -> None:
     assert shard.finish_one(late, kind, delay_ms=60_000) == "stale"
 
     after = shard.dump()
-    assert {key for key in after if after[key] != before.get(key)} == {shard.key("events")}
-    assert shard.events()[-1].kind == "stale-outcome"
-    assert shard.events()[-1].detail == str(late.fence)
+    changed = {key for key in after if after[key] != before.get(key)}
+    if kind == "release":  # The task had not started, so there is nothing to report.
+        assert not changed
+    else:
+        assert changed == {shard.key("events")}
+        assert shard.events()[-1].kind == "stale-outcome"
+        assert shard.events()[-1].detail == str(late.fence)
     assert shard.finish_one(fresh) == "ok"
 
 
