@@ -25,7 +25,6 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Final, NamedTuple
 
-import coordq
 from benchmarks.comparisons.peers import COORDQ_ASYNC, COORDQ_DEF, PEERS, Peer, WorkerSetup
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer, pss_mb, tree_cpu_seconds
@@ -286,7 +285,7 @@ def main() -> int:
         print("\n## Ratios to the best peer\n", *markdown_table([header, *rows]), sep="\n")
     if options.chart:
         caption = (
-            f"coordq {coordq.__version__}. Empty tasks, default settings, "
+            "Empty tasks, default settings, "
             f"{os.cpu_count()} cores, medians of {options.rounds} rounds."
         )
         figures = {name: medians(results) for name, results in by_setup["defaults"].items()}
