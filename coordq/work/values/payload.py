@@ -74,7 +74,7 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
     return text
 
 
-def is_plain_text(text: bytes) -> bool:
+def is_plain_json_text(text: bytes) -> bool:
     """Returns True if JSON certainly has no NaN, infinity, overlong number or deep nesting."""
     if b"NaN" in text or b"Infinity" in text or (len(text) > DIGITS_MAX and has_long_number(text)):
         return False

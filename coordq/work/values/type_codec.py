@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.values.numeric_dates import reject_numeric_dates
-from coordq.work.values.payload import DEPTH_MAX, is_plain_json, is_plain_text
+from coordq.work.values.payload import DEPTH_MAX, is_plain_json, is_plain_json_text
 from coordq.work.values.portable_schema import portable_schema
 from coordq.work.values.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.values.secret_arguments import unmask
@@ -316,7 +316,7 @@ def compile_arguments(
     def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
         text, received = round_trip.dump(values)
         written = DetailedArguments(from_json(text), received)
-        written.is_checked = is_plain_text(text)
+        written.is_checked = is_plain_json_text(text)
         return written
 
     return ArgumentCodec(read, convert, to_jsonable, adapter.core_schema, simple=False)
@@ -515,7 +515,7 @@ def check_result(body: bytes) -> None:
     Raises ValueError for an integer that is too long to be read.
     """
     # Parsing is slow, so parse the JSON only if a quick search finds a possible problem.
-    if not is_plain_text(body):
+    if not is_plain_json_text(body):
         value = json.loads(body, parse_constant=_refuse_constant)
         if body.count(b"[") + body.count(b"{") > DEPTH_MAX:
             check_json(value, exact=False)

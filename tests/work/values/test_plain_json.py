@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from coordq import Agent, Client
 from coordq.errors import InvalidArguments
-from coordq.work.values.payload import DEPTH_MAX, is_plain_json, is_plain_text, why_not_json
+from coordq.work.values.payload import DEPTH_MAX, is_plain_json, is_plain_json_text, why_not_json
 from coordq.work.values.type_codec import NotJSONSerializable, check_json
 
 
@@ -85,8 +85,8 @@ def test_the_depth_of_json_text_ignores_brackets_in_strings(noise: str) -> None:
             value = [noise, value, noise] if level % 2 else {noise: value}
         return json.dumps(value).encode()
 
-    assert is_plain_text(b"[%b]" % b",".join([text_of(DEPTH_MAX - 1)] * 3))
-    assert not is_plain_text(text_of(DEPTH_MAX + 1))
+    assert is_plain_json_text(b"[%b]" % b",".join([text_of(DEPTH_MAX - 1)] * 3))
+    assert not is_plain_json_text(text_of(DEPTH_MAX + 1))
 
 
 class Open(BaseModel, extra="allow", ser_json_inf_nan="constants"):

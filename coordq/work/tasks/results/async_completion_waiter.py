@@ -56,7 +56,7 @@ class AsyncCompletionWaiter[T]:
             await inline.runner.before_wait_async(self._engine, self._kind, subject, timeout)
         with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             ended = None
-            if not self._unread.will_include(subject, timeout):
+            if not self._unread.can_skip_look_up(subject, timeout):
                 (ended,) = await self._engine.run(self._kind.watch([subject], self.reply_to))
             if ended is not None:
                 self._unread.note_direct_read(subject)

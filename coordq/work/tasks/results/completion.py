@@ -80,7 +80,7 @@ class UnreadNotifications:
                 does not change its subscribers, and a deleted task may have left a notification.
         """
         if not is_new:
-            self._distrust(task_id)
+            self._mark_doubtful(task_id)
             return False
         if not self._shards_to_subscribe or shard_of(task_id) not in self._shards_to_subscribe:
             return False
@@ -88,13 +88,13 @@ class UnreadNotifications:
         _remember(self._subscribed, task_id)
         return True
 
-    def will_include(self, subject: str, timeout: float | None) -> bool:
+    def can_skip_look_up(self, subject: str, timeout: float | None) -> bool:
         """Returns whether a wait can rely on the subscription of the enqueue."""
         if subject in self._subscribed and not _begins_at_once(subject, timeout):
-            self._distrust(subject)  # Its ID may belong to another task by now.
+            self._mark_doubtful(subject)  # Its ID may belong to another task by now.
         return subject in self._subscribed
 
-    def _distrust(self, subject: str) -> None:
+    def _mark_doubtful(self, subject: str) -> None:
         if subject in self._subscribed:
             self._subscribed.pop(subject, None)
             _remember(self._doubtful, subject)

@@ -79,7 +79,7 @@ class CompletionWaiter[T]:
         unread = self._reply_list.get().unread
         with self.expect(subject) as wait:
             # Ask only now that the inbox exists, so that no other thread can drop the notification.
-            ended = None if unread.will_include(subject, timeout) else self._look_up(subject)
+            ended = None if unread.can_skip_look_up(subject, timeout) else self._look_up(subject)
             if ended is None and (timeout is None or timeout > 0):
                 check_may_block(self._engine, self._kind.noun, subject)
                 unread.note_wait(subject, timeout)

@@ -101,7 +101,8 @@ def claim_amount(*, refill: int, reserved: int, free_slots: int) -> int:
 
 def amount_with_prefetch(batch: Sequence[EndedRun], *, room: int) -> int:
     """Returns how many tasks a commit may claim if it prefetches. See `Prefetch.room`."""
-    amount = min(len(batch) + min(room, len(batch)), OUTCOMES_MAX)
+    growth = min(room, len(batch))  # A commit claims at most twice as many tasks as it finishes.
+    amount = min(len(batch) + growth, OUTCOMES_MAX)
     return amount if amount > 0 and max(map(redis_cost, batch)) == PLAIN_COST else 0
 
 

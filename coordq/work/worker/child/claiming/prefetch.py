@@ -43,7 +43,7 @@ class Prefetch:
         self._claim_table = claim_table
         self._tell_parent = tell_parent
         self._told_at = -math.inf
-        self._ended_at = -math.inf
+        self._answered_at = -math.inf
         """When the last call that prefetched was answered."""
         self._full_replies = 0
         self._calls: list[float] = []
@@ -53,14 +53,14 @@ class Prefetch:
 
     def must_wait(self, asked_at: float) -> bool:
         """Returns whether a new claim has to wait in line, as prefetched ones may have its slot."""
-        return bool(self._calls or self.waiting) or asked_at < self._ended_at
+        return bool(self._calls or self.waiting) or asked_at < self._answered_at
 
     def note_reply(self, *, is_full: bool) -> None:
         """Records whether a call got all the tasks that it asked for."""
         self._full_replies = self._full_replies + 1 if is_full else 0
 
     @property
-    def is_useful(self) -> bool:
+    def is_in_backlog(self) -> bool:
         """Whether the child is in a backlog of short tasks. It must hold at least one claim."""
         slots = self._slots
         if self._full_replies < BACKLOG_CALLS or slots.size < SLOTS_MIN:
@@ -88,7 +88,7 @@ class Prefetch:
             yield
         finally:
             self._calls.remove(asked_at)
-            self._ended_at = clock.monotonic()
+            self._answered_at = clock.monotonic()
             self._slots.release(growth)
             self.publish()
 

@@ -147,8 +147,7 @@ class Slots:
     def reserve(self, wanted: int) -> int:
         """Reserves up to `wanted` free slots for a claim call; returns how many."""
         amount = max(0, min(wanted, self.free))
-        self._reserved += amount
-        self.update_waiters()
+        self.overbook(amount)
         return amount
 
     def overbook(self, amount: int) -> None:

@@ -549,8 +549,8 @@ class TaskConsumer:
                     finished = await self._commit(connection, batch, request, prefetch)
             finally:
                 self._slots.release(reserved)
-            # Free the slots only after the commit. The parent releases a claim that has no slot,
-            # and the claim must stay valid until Redis has the outcome.
+            # Free the slots only after the commit. The parent releases a claim that is not in the
+            # claim table, and the claim must stay valid until Redis has the outcome.
             self._free_slots(batch, finished)
             if finished is not None and request is not None:
                 tasks_seen = self._start_claimed(suffix, finished.claimed)
@@ -625,7 +625,7 @@ class TaskConsumer:
 
     def _prefetch_wanted(self, batch: list[EndedRun], wanted: int) -> int:
         """Returns how many tasks a commit claims beyond the `wanted` ones, which have a slot."""
-        if not self._prefetch.is_useful or not self._shares_tasks or not self._may_claim():
+        if not self._prefetch.is_in_backlog or not self._shares_tasks or not self._may_claim():
             return 0
         amount = consumer_rules.amount_with_prefetch(batch, room=self._prefetch.room)
         return max(0, self._within_max_tasks(amount) - wanted)

@@ -230,7 +230,8 @@ class ThreadPool:
                 is_spare = is_over_limit and not was_woken
                 job = None if is_spare or self._jobs.empty() else self._jobs.get_nowait()
                 must_leave = is_spare or (job is None and self._is_closed)
-                self._live -= must_leave
+                if must_leave:
+                    self._live -= 1
                 if not self._is_waking and not self._jobs.empty():
                     # If the system allows no further thread, the jobs wait for the existing ones.
                     with suppress(RuntimeError):

@@ -156,7 +156,8 @@ class TaskRunner:
     def _start_or_give_up(self, active: ActiveClaim) -> None:
         if self.prefetch.is_revoked(active):
             self.prefetch.note_reply(is_full=False)
-            self.tasks_started -= active.claim.spec.name != END_NOTICE.NAME
+            if active.claim.spec.name != END_NOTICE.NAME:
+                self.tasks_started -= 1
             self._finish(active, outcomes.released(active.claim, because=NO_SLOT))
         elif active.reason:  # It was stopped while it waited for a slot.
             self._finish(active, None)
@@ -213,7 +214,7 @@ class TaskRunner:
         _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
         error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
         self._failed += 1
-        self._hand_over(active, outcomes.failed(active.claim, error, "unrecognized-data"))
+        self._report_outcome(active, outcomes.failed(active.claim, error, "unrecognized-data"))
 
     async def _load_and_start(self, active: ActiveClaim) -> None:
         if run := await self.cache.resume(active.claim):
@@ -464,9 +465,9 @@ class TaskRunner:
             active.watcher.cancel()
             # Break the reference cycle between the claim and the cancelled watcher's traceback.
             active.watcher = None
-        self._hand_over(active, outcome)
+        self._report_outcome(active, outcome)
 
-    def _hand_over(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+    def _report_outcome(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
         """Passes an outcome to its consumer, and the run's place to a prefetched claim."""
         active.outcome = outcome
         if not self.withholds_outcomes:
