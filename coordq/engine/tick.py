@@ -36,7 +36,7 @@ COLLECT_S: Final = 0.005
 EARLY_S: Final = 0.01
 """The tolerance for timers that fire slightly before the time that `until_tick` aimed at."""
 SCRIPT: Final = "engine/tick"
-COMMANDS: Final = frozenset({"INFO", "SSCAN", "TIME", "ZRANGE", "ZRANGEBYSCORE", "ZSCAN"})
+COMMANDS: Final = frozenset({"EXISTS", "INFO", "SSCAN", "TIME", "ZRANGE", "ZRANGEBYSCORE", "ZSCAN"})
 """The Redis commands that `TickEngine` may batch. lua/engine/tick.lua lists the scripts."""
 
 _OFFSET_S: Final = random.uniform(0, 2 * TICK_S)
