@@ -1,7 +1,7 @@
 --[[
 tasks/list_tasks: returns one page of the tasks that are in a given state and match the filters.
 
-Each call examines at most 40 index entries, so a page may be empty even though more tasks follow.
+Each call examines at most 100 index entries, so a page may be empty even though more tasks follow.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -45,7 +45,7 @@ coordq/work/tasks/listing/calls.py parses the rows by position.
 ]]
 --- @import args_end, has_flag, option, parse_record from tasks/lib/record
 
-local WORK_MAX = 40
+local WORK_MAX = 100
 local BYTES_MAX = 128 * 1024
 local states = ARG.states
 local want = tonumber(ARG.want)

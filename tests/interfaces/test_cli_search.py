@@ -142,7 +142,7 @@ def test_bounded_pages_have_each_match_once(url: str, shards: int) -> None:
 
     wanted = [handles[n].id for n in (*range(20), 200, 400)]
     assert sorted(task.id for page in pages for task in page) == sorted(wanted)
-    assert all(len(page) <= 7 and page.scanned <= 200 for page in pages)
+    assert all(len(page) <= 7 and page.scanned < 100 * (1 + shards) for page in pages)
 
 
 def test_large_arguments_end_a_page_sooner(client: Client) -> None:

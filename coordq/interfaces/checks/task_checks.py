@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Final
 
@@ -13,13 +12,13 @@ from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, one_line, pluralize
 from coordq.engine import keys
 from coordq.engine.codes import LENGTH
-from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.checks.finding import CheckFinding, finding
 from coordq.interfaces.masking import TaskMask
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.explain.sentences import explain_unserved
 from coordq.work.schedules._sync.operations import with_declared_options
+from coordq.work.tasks.listing._sync.search import read_specs
 from coordq.work.tasks.options.builtin_names import APPROVAL
 
 if TYPE_CHECKING:
@@ -148,10 +147,9 @@ def _members(client: Client, shard: int, key: str) -> Iterator[str]:
 def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
     """Yields the newest tasks in a ready list, skipping stale entries such as cancelled tasks."""
     for entry in client.engine.execute_text(shard, "LRANGE", key, -PAGE, -1):
-        with suppress(TaskNotFound, UnrecognizedData):
-            task = client.tasks.get(entry[: LENGTH.ID], load_blobs=False)
-            if task.state == "ready":
-                yield task
+        # `tasks.get` would also work out the task's place in its queue, which costs far more.
+        tasks = read_specs(client.engine, [entry[: LENGTH.ID]]).values()
+        yield from (task for task in tasks if task.state == "ready")
 
 
 def check_schedules(inspection: Inspection) -> Iterator[CheckFinding]:

@@ -43,7 +43,7 @@ _UNFINISHED: Final = (
 
 A task that advances during a search thus moves to an index that has yet to be scanned.
 """
-_CALL_WORK: Final = 40
+_CALL_WORK: Final = 100
 """The minimum number of entries that each script call counts toward `max_scanned`.
 
 Even a call that finds only empty queues takes time.
