@@ -82,6 +82,24 @@ def test_the_parent_returns_the_tasks_of_a_blocked_child(
     assert "stale-outcome" not in {event.kind for event in client.events()}
 
 
+def test_the_parent_returns_a_grant_that_comes_after_it_has_revoked(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Redis answers a call of the blocked child late. The lease is too long to return the tasks."""
+    new_worker(targets=TARGETS, lease_s=600.0)
+    backlog = Backlog(client, tmp_path, "on_loop", "slow")
+    wait_until(lambda: backlog.running() <= backlog.with_slot)
+    late = client.tasks.enqueue("job", queue="other")
+    child = client.tasks.get(backlog.ids_in("slow")[0]).worker.partition(":")[0]
+
+    request = ClaimRequest(f"{child}:b", "late", 1, "other", " job ", lease_ms=600_000)
+    granted = client.engine.run(finish(0, [], request)).claimed.claims
+
+    assert [one.id for one in granted] == [late.id]
+    wait_until(lambda: client.tasks.get(late.id).state == "ready")
+    assert set(backlog.finish().values()) == {1}
+
+
 @pytest.mark.parametrize("trouble", ["child dies", "machine dies"])
 def test_a_task_that_had_no_slot_survives_a_crash(
     trouble: str, new_worker: NewWorker, client: Client, tmp_path: Path
@@ -112,8 +130,8 @@ def test_redis_grants_only_plain_tasks_without_a_slot(
     client.tasks.enqueue("job")
     held = claim_task(client, "job")
     client.tasks.enqueue_many([("job", {})] * 9, **options)
-    request = ClaimRequest("worker/0.0:b", "1", want, "default", " job ")
-    call = finish(0, [TaskOutcome("succeeded", held.id, held.fence, b"1")], request, prefetch=3)
+    request = ClaimRequest("worker/0.0:b", "1", want, "default", " job ", prefetch=3)
+    call = finish(0, [TaskOutcome("succeeded", held.id, held.fence, b"1")], request)
 
     first, repeated = (client.engine.run(call).claimed for _ in range(2))
 

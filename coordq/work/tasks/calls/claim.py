@@ -223,6 +223,8 @@ class ClaimRequest:
     served: str
     """The tasks that the worker can run, as routes (see `spec.route`) joined by `join_routes`."""
     lease_ms: int = LEASE_MS
+    prefetch: int = 0
+    """How many tasks tasks/finish claims beyond `limit`, if they are all plain."""
 
     @property
     def args(self) -> tuple[Argument, ...]:

@@ -137,14 +137,13 @@ def finish(
     request: ClaimRequest | None = None,
     *,
     release: str = "",
-    prefetch: int = 0,
 ) -> Call[FinishResult]:
     """Commits outcomes, and claims new tasks as specified by `request`.
 
     The call is idempotent. `release` is the name of the deployed release that ran the tasks.
-    `prefetch` is how many tasks to claim beyond the request's limit, if they are all plain.
     """
-    args: list[Argument] = [*(request or NO_CLAIM).args, release or "-", prefetch]
+    request = request or NO_CLAIM
+    args: list[Argument] = [*request.args, release or "-", request.prefetch]
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
         if outcome.is_interrupted:

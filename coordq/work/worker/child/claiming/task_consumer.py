@@ -240,7 +240,8 @@ class TaskConsumer:
             is_idle = self._slots.in_use == 0
             served = sharing_with(claim_filter.peers, served, is_idle=is_idle, refill=refill)
         queues = "" if claim_filter.is_large else claim_filter.queue_order
-        return ClaimRequest(name, str(self._nonce), want, queues, served, self._context.lease_ms)
+        lease_ms = self._context.lease_ms
+        return ClaimRequest(name, str(self._nonce), want, queues, served, lease_ms, prefetch)
 
     @property
     def _shares_tasks(self) -> bool:
@@ -546,7 +547,7 @@ class TaskConsumer:
                     call = self._prefetch.call(self._asked_at[suffix], growth=growth)
                     prefetching.enter_context(call)
                 if batch or wanted:
-                    finished = await self._commit(connection, batch, request, prefetch)
+                    finished = await self._commit(connection, batch, request)
             finally:
                 self._slots.release(reserved)
             # Free the slots only after the commit. The parent releases a claim that is not in the
@@ -635,18 +636,14 @@ class TaskConsumer:
         return self._context.limits.remaining(amount, started=self._context.runner.tasks_started)
 
     async def _commit(
-        self,
-        connection: SharedConnection,
-        batch: list[EndedRun],
-        request: ClaimRequest | None,
-        prefetch: int,
+        self, connection: SharedConnection, batch: list[EndedRun], request: ClaimRequest | None
     ) -> FinishResult | None:
         """Commits a batch of outcomes.
 
         If the call fails, commits the outcomes one by one and returns None.
         """
         try:
-            return await self._finish(connection, batch, request, prefetch)
+            return await self._finish(connection, batch, request)
         except CoordqError as error:
             await self._refusals.pause("finishing", error)
         # Commit the outcomes one by one. A single bad outcome fails a whole call, and must not
@@ -657,16 +654,10 @@ class TaskConsumer:
         return None
 
     async def _finish(
-        self,
-        connection: SharedConnection,
-        batch: list[EndedRun],
-        request: ClaimRequest | None,
-        prefetch: int = 0,
+        self, connection: SharedConnection, batch: list[EndedRun], request: ClaimRequest | None
     ) -> FinishResult:
         outcomes = [outcome for _, outcome in batch]
-        call = finish(
-            self.shard, outcomes, request, release=self._context.release, prefetch=prefetch
-        )
+        call = finish(self.shard, outcomes, request, release=self._context.release)
         finished = await connection.run(call)
         if self._context.task_log is not None:
             self._context.task_log.write(batch, finished.statuses)
