@@ -2,7 +2,7 @@
 
 A test is `quick` unless it, its parameters or its module are marked `integration` or `long`, or it
 uses one of `INTEGRATION_FIXTURES`. The marker `quick` exempts a test from the level of its module
-and its fixtures. docs/internals/testing.md says what belongs to which level.
+and its fixtures. docs/internals/developing.md says what belongs to which level.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Builds the names of the Redis keys that Python uses. docs/internals/redis-keys.md lists all keys.
+"""Builds the names of the Redis keys that Python uses. docs/reference/redis-keys.md lists all keys.
 
 All keys of a shard start with its root, `cq:{<namespace>.<shard>}:`. The braces are a hash tag: a
 shard lives in one Cluster hash slot, so one script may use all of its keys. The scripts build the

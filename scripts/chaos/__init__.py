@@ -10,5 +10,5 @@
 - `history` reads these journals, and what is left in Redis at the end.
 - `checks` says whether coordq's guarantees allow that history.
 
-`docs/internals/chaos.md` says how to run it and how to repeat a run.
+`docs/internals/developing.md` says how to run it and how to repeat a run.
 """

@@ -1,12 +1,14 @@
 """Copies the tested examples and the lists of the reference into the pages in docs/.
 
-A line with nothing but a link to a file in docs/examples is followed by the text of that file. A
+A line with nothing but a link to a file in docs/examples is followed by the text of that file. If
+the link ends in `#name,other`, only those top-level definitions of the Python file are copied. A
 list stands between two comments, of which the first names it. The page of rules is also copied into
 the package, as a skill for coding assistants.
 """
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 from typing import Final
@@ -14,7 +16,8 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 EXAMPLE: Final = re.compile(
-    r"^(?P<link>\[(?P<title>[^]]+)\]\((?P<path>[^)]*examples/[^)]*)(?<!\.md)\))$"
+    r"^(?P<link>\[(?P<title>[^]]+)\]\((?P<path>[^)#]*examples/[^)#]*)(?<!\.md)"
+    r"(?:#(?P<names>[\w,]+))?\))$"
     r"(?:\n```\w+\n(?s:.*?)^```$)?",  # what an earlier run has copied
     re.MULTILINE,
 )
@@ -48,9 +51,25 @@ def language_of(file: Path) -> str:
     return LANGUAGES.get(file.suffix or file.name, file.suffix[1:] or "text")
 
 
-def code_block(file: Path, title: str = "") -> str:
+def excerpt(source: str, names: list[str]) -> str:
+    """Returns the top-level functions, classes and assignments with these names."""
+    lines = source.splitlines(keepends=True)
+    definitions = {}
+    for node in ast.parse(source).body:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                first_line = min(part.lineno for part in [node, *node.decorator_list])
+                definitions[node.name] = lines[first_line - 1 : node.end_lineno]
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+                definitions[name] = lines[node.lineno - 1 : node.end_lineno]
+    return "\n\n".join("".join(definitions[name]) for name in names)
+
+
+def code_block(file: Path, names: str | None = None, title: str = "") -> str:
     """Returns an example as a block of code, without the lines that only its test reads."""
     text = re.sub(r"^#! .*\n", "", file.read_text(), flags=re.MULTILINE)
+    if names:
+        text = excerpt(text, names.split(","))
     attributes = f' title="{title}"' if title else ""
     return f"```{language_of(file)}{attributes}\n{text}```"
 
@@ -59,7 +78,7 @@ def up_to_date(page: Path) -> str:
     """Returns the text of a page with its present examples and lists."""
 
     def example(found: re.Match[str]) -> str:
-        return f"{found['link']}\n{code_block(page.parent / found['path'])}"
+        return f"{found['link']}\n{code_block(page.parent / found['path'], found['names'])}"
 
     def generated_list(found: re.Match[str]) -> str:
         from generators.reference_tables import LISTS  # it imports most of coordq

@@ -83,7 +83,8 @@ def with_examples(page: Path) -> str:
 
     def include(example: re.Match[str]) -> str:
         file = page.parent / example["path"]
-        return code_block(file, "" if file.suffix == ".console" else example["title"])
+        title = "" if file.suffix == ".console" else example["title"]
+        return code_block(file, example["names"], title)
 
     return EXAMPLE.sub(include, page.read_text())
 

@@ -1,4 +1,4 @@
-"""The debate of docs/agents/jobs.md, through two kills, against a provider with its own ledger."""
+"""The debate of docs/teams/jobs.md, through two kills, against a provider with its own ledger."""
 
 from __future__ import annotations
 

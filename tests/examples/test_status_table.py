@@ -1,4 +1,4 @@
-"""The table of docs/guides/status-table.md is right, whatever happens to the workers."""
+"""The table of docs/guides/middleware.md is right, whatever happens to the workers."""
 
 from __future__ import annotations
 

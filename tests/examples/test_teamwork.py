@@ -1,4 +1,4 @@
-"""The team of docs/agents/teamwork.md finishes its release through kills and changes."""
+"""The team of docs/teams/plans.md finishes its release through kills and changes."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def nginx(folder: Path, upstream: str) -> Iterator[int]:
     if binary is None:
         give_up = pytest.fail if os.environ.get("REQUIRE_NGINX") else pytest.skip
         give_up("there is no nginx: run scripts/install/nginx")
-    page = (DOCS / "production/reverse-proxy.md").read_text()
+    page = (DOCS / "production/security.md").read_text()
     location = page.split("```nginx")[1].split("```")[0].replace("http://127.0.0.1:8077", upstream)
     port = free_port()
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")

@@ -38,7 +38,7 @@ def test_add_stores_every_option(shell: Shell, client: Client) -> None:
 
 def test_the_commands_of_the_guide_run(shell: Shell) -> None:
     """People paste them."""
-    guide = (Path(__file__).parents[2] / "docs/agents/memory.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/teams/memory.md").read_text()
     block = guide.split("## From a shell")[1].split("```")[1]
 
     for line in block.splitlines()[1:]:

@@ -5,7 +5,7 @@ A text line looks like this:
 `12:00:01 worker web-3.4711-07af child 0 (pid 4712) serves: echo (1 task) from default`
 
 `configure` installs the *default handler*, which writes only the records that none of the
-application's logging handlers would write. docs/production/logging.md explains how an application
+application's logging handlers would write. docs/production/monitoring.md explains how an application
 can use the filter and the formatters in its own configuration.
 """
 

@@ -1,6 +1,6 @@
 """The `Task` model, its states, and the parser for task records.
 
-docs/concepts/task-lifecycle.md shows the state transitions. Only the scripts
+docs/concepts/lifecycle.md shows the state transitions. Only the scripts
 write a task's record; lua/tasks/lib/record.lua describes its four lines.
 """
 

@@ -135,7 +135,7 @@ def test_the_regions_print_what_their_guide_shows(
 ) -> None:
     """A second run sells nothing more."""
     monkeypatch.setenv("COORDQ_URL", f"embedded://{tmp_path}")
-    guide = (DOCS / "coordination/hierarchy.md").read_text()
+    guide = (DOCS / "teams/consensus.md").read_text()
 
     for _ in range(2):
         runpy.run_path(str(PROGRAMS / "regions.py"), run_name="__main__")

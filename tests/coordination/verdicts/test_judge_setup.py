@@ -17,7 +17,7 @@ from tests.servers import Server
 
 pytestmark = pytest.mark.integration
 
-GUIDE = DOCS / "coordination/verdicts.md"
+GUIDE = DOCS / "teams/verdicts.md"
 
 
 def run(line: str) -> Result:

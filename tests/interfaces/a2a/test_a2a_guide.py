@@ -1,4 +1,4 @@
-"""The examples of docs/agents/a2a.md run as they are written, but for the port."""
+"""The examples of docs/teams/a2a.md run as they are written, but for the port."""
 
 from __future__ import annotations
 

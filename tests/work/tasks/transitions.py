@@ -1,7 +1,7 @@
 """Which event leads a task from which state to which.
 
 `lua/lib` carries the transitions out, and `test_states.py` compares the two. The diagram in
-docs/concepts/task-lifecycle.md shows the usual ones.
+docs/concepts/lifecycle.md shows the usual ones.
 """
 
 from __future__ import annotations
