@@ -70,14 +70,123 @@ def durable_models(
 ) -> Iterator[None]:
     """Runs each request to a model, and each call of an MCP tool, inside the block as a step.
 
-    Write `with durable_models():` in both `def` and async tasks. It covers the APIs of OpenAI,
-    Anthropic, Gemini, Bedrock and Cohere, and compatible servers, if the client uses httpx or
-    httpx2. A replay runs the agent's own tools again, unless they have `durable_tool`. In a plain
-    listener only budgets and limits apply, and outside handlers it does nothing.
+    Write `with durable_models():` in both `def` and async tasks. A replay runs the agent's own
+    tools again, unless they have `durable_tool`. In a plain listener only budgets and limits apply,
+    and outside handlers the block does nothing. A block inside another block keeps the outer one's
+    options, except `emit`.
+
+    **APIs.** The block covers these APIs and compatible servers, if the client uses httpx or
+    httpx2:
+
+    - OpenAI: Chat Completions, Responses, embeddings, images and audio. For Ollama, use its address
+      that ends in `/v1`.
+    - Anthropic: Messages.
+    - Google: Interactions, `generateContent` and embeddings, also on Vertex AI.
+    - Amazon Bedrock: Converse and `invoke`, as LiteLLM and Anthropic's SDK send them. boto3 does
+      not use httpx, and works only with the adapters.
+    - Cohere: Chat (version 2), embeddings and reranking.
+
+    Any other POST that names a model is sent again in a replay, as is a model call through another
+    client. The task's log says so with its path. Make such a call in a step.
+
+    **Tokens.** Do not also report the tokens with `ctx.spend`. An adapter's requests inside a block
+    are counted only once, so a block around an adapter's run adds the embeddings that its tools
+    request. OpenAI's streams report their tokens only with
+    `stream_options={"include_usage": True}`. Without it, coordq estimates them and logs a warning.
+    For a request with `background=True`, it can only estimate the input.
+
+    **Estimates (all adapters).** A request reserves a token for each four bytes of text, 1,500 for
+    each image or file, and for the answer `max_tokens` up to 4,096, or else 500. A history that the
+    provider keeps is not seen. The reported usage then replaces the estimate. If a server reports
+    none, the lengths of the request and the answer count instead. If an estimate is above the whole
+    quota, its step is rejected, and a second step waits for the whole quota and makes the call. The
+    result of `tokens` counts for every limit of the call, including those of the task and its
+    tenant, but not for the budget.
+
+    **Provider errors (all adapters).** An error inside a stream counts as the HTTP status that
+    belongs to its code.
+
+    - After HTTP 402, 429, 503 or 529 with a delay, in `Retry-After` or in the body, the call waits
+      without using an attempt. It pauses its first limit, or else the task's first limit, for at
+      most two minutes in total. From its twenty-first wait on, or if the delay is a day or more,
+      the error counts as a failed attempt.
+    - HTTP 400 to 404, 413 and 422 fail at once. So does HTTP 429 for an account without credit, or
+      for a request above the provider's limit.
+    - Any other error is retried with the task's `max_attempts` and `backoff`. A call that always
+      outlasts its client's timeout is thus sent nine times by default. The provider may bill each
+      request, although no budget counts them.
+
+    API keys that a provider repeats in an error are masked before it is stored. So are cookies, and
+    headers whose names contain `auth`, `key`, `token` or `secret`. Of Bedrock's errors, only the
+    response's cookies are masked. In a plain listener, the provider's SDK does the retries, a wait
+    for a limit counts towards the listener's `timeout`, and a final error makes the message a dead
+    letter at once.
+
+    **Answers that are cut off (all adapters).** Text that stops at `max_tokens` reaches the
+    framework. If a tool call stops there, or a content filter stops an answer in the middle, no
+    tool runs and the call fails without a retry. Its tokens count. Raise `max_tokens` and run
+    `coordq retry`. Inside this block, the provider's SDK gets HTTP 400 for such an answer. A
+    request is retried if its stream ends early, or if its finish reason is unknown or a failure. A
+    stream with neither a finish reason nor its usage counts as ended early, except that this block
+    accepts `[DONE]`. If your server sends none of these, give an adapter `emit=False`.
+
+    **Retries in the block.** The task's `retry_on` does not apply, and the SDK's own retries are
+    turned off, so with `max_attempts=1` nothing is retried. The SDK sees only the last error, and
+    raises its usual exception. If that ends the task, `coordq retry` sends the request again. If
+    your own code cannot parse an answer, every retry gets the same stored answer. To ask again,
+    find its step with `coordq show ID`, and run `coordq retry ID --from STEP`.
+
+    **Waits.** A wait for a limit, an HTTP 429 or a provider's error causes no replay. The task
+    stays `running` for up to ten minutes for each request. While it only waits, its timeout does
+    not run, and after two seconds other tasks may use its slot. The framework's own timeouts keep
+    running. If the provider answers HTTP 401 or 403 after such a wait, the task is replayed, so
+    that the SDK signs the request with a new token. A cancel or a timeout closes the connection,
+    but a sync client with HTTP/2, a proxy or a transport of its own does so only when the provider
+    sends the next piece.
+
+    **Replays.** A stored answer belongs to the content of its request, so parallel requests may
+    come in any order. If a replay sends a request that differs:
+
+    - If only the system prompt, the tools, the model or its settings differ, the request gets the
+      stored answer, with a warning. This needs exactly one stored answer for that conversation, so
+      it does not apply to agents that got the same messages with different system prompts. Put
+      documents and other data into the messages, since a new system prompt does not count as a new
+      question.
+    - If the conversation differs, and no durable tool, approval or other step came later, the model
+      is asked again, with a warning.
+    - If one of those came later, the task is held, which can take a minute if the agent uses
+      threads. The error names the tools that probably caused it and the calls that `coordq resume`
+      might repeat, and the task's log shows the end of the request. Inside a step, the task fails
+      instead, and `coordq why` says how to retry it.
+
+    After a replay, the task's log names the tools without the decorator that ran again, unless the
+    agent writes its calls as code or text. If such a tool is about to repeat an HTTP write, a mail
+    or an SQL insert, the task is held. To find these tools early, run the task with
+    `InProcessWorker`, and force a replay with `ctx.sleep(0.001)` after the block.
+    `coordq check-replay` works too. It sends no requests, but it does run those tools.
+
+    **Async tasks.** An async task needs no thread, and so suits hundreds of parallel runs. But a
+    sync client or a sync durable tool cannot run on the worker's event loop, and fails the task.
+    Many async frameworks make such calls, so `def` is the safer choice.
+
+    **Threads.** Threads and event loops that start inside the block belong to it, as do the calls
+    that it submits to a `ThreadPoolExecutor` or another event loop. Do not share a plain
+    `threading.Thread` between tasks, since its requests would count for the task that started it,
+    or for none. A worker that serves tenants rejects requests from such a thread. A sync request
+    that blocks an event loop does not wait for a concurrency limit while async requests of that
+    loop are unfinished, since it would wait for ever.
+
+    **What is stored.** A step, named like `model gpt-5-mini[…]`, has the answer's body, content
+    type and request ID. The request and its API key are not stored, and the SDK does not get the
+    other headers. The framework gets an answer only when it is complete and stored. An answer above
+    1 MiB, such as more than about 100 embeddings, needs a blob store. Without one, a large image or
+    audio file is not stored, with a warning. Streamed and large answers are compressed, so secret
+    arguments that the model repeats are not masked in a saved journal.
 
     Args:
         limits: The limits that each request waits for, and takes its tokens from.
-        emit: Whether to pass the text of the answers to `ctx.emit`. Defaults to False.
+        emit: Whether to pass the text of the answers to `ctx.emit`. Defaults to False. If the
+            framework asks for a streamed answer, readers get the text while the model writes it.
         cost: Returns how much a request costs the task's budget. By default, the cost is the token
             count.
         tokens: Returns how many tokens a request takes from limits. By default, all its input and
@@ -89,7 +198,7 @@ def durable_models(
     Raises:
         InvalidInput: An option is not valid.
         BudgetExceeded: A budget of the task is used up. Such errors of coordq are raised at the end
-            of the block, even if the framework has caught them.
+            of the block, even if the framework has caught them, so catch them outside the block.
         WaitExpired: Nobody has answered an approval in time.
         Refused: The agent does something that a replay could not repeat (`no-durable-context`).
     """

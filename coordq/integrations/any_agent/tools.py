@@ -52,9 +52,103 @@ def durable_tool(
 ) -> Any:
     """Makes each call of a tool a step, so that a replay gets its result instead of calling it.
 
-    Put the decorator below the framework's own. The result must consist of JSON values, pydantic
-    models, dataclasses and common types such as `datetime`. Outside a task, the function is simply
+    Put the decorator below the framework's own, or on a method of your tool class. If the framework
+    takes functions, wrap a ready-made one: `tools=[durable_tool(toolkit.search)]`. Otherwise write
+    a durable tool that calls it. Some frameworks add tools by themselves, for example to store
+    memories. Turn those off if they must not run twice. Outside a task, the function is simply
     called, without an approval.
+
+    The result must consist of JSON values, pydantic models, dataclasses and common types such as
+    `datetime`. Only the fields of an object are stored, not its private attributes. The step is
+    named like `refund[…]`. An extra step, `start refund[…]`, lets a replay know of a call that a
+    crash has interrupted.
+
+    **Approvals.** The reviewer sees only the arguments that can be converted to JSON. An approval
+    with the value `{"args": {"order": 8}}` changes those arguments, if the call has them and they
+    are plain JSON. Any other value goes to the model as a request for a change. If your own code
+    calls the function and ignores its result, use `ctx.wait_approval` instead, which raises after a
+    rejection.
+
+    **Clean-up.** coordq cannot tell your `except` blocks from the framework's. Inside
+    `durable_models`, a tool is therefore a clean-up step only if it has `cleanup=True`, or if a
+    cancellation is being handled. For the same reason, timeouts around a tool do not apply to its
+    approval.
+
+    **Equal calls.** A call is identified by those of its arguments that can be converted to JSON,
+    and equal calls only by their order. If parallel agents send equal requests, or call a tool with
+    equal arguments for different customers, run each agent in a step or a child task. Do the same
+    for the rounds of a loop with checkpoints. A tool inside a step cannot wait for an approval.
+
+    **State that a replay restores.** This and the following paragraphs also apply to the tools of
+    all adapters. A tool's changes are stored with its step, and a replay repeats them in the order
+    in which the tools ended. That covers an adapter's `deps` or context, and what the tool reaches
+    through `self`, its closure, a default value or a callback. This decorator also covers an
+    argument that is an object of an ordinary class, but not a framework's context. A replay skips a
+    `ctx.step` around the agent as a whole, so its changes to the context are lost. Likewise, it
+    skips a sub-agent that a tool runs, and restores only the objects that the outer tool reaches.
+
+    Public attributes and keys are compared before and after each tool, at any depth of dicts,
+    lists, tuples, sets, dataclasses, pydantic models and your own classes. Only the differences are
+    stored. Values keep their types, including a `Counter` and a `defaultdict` of a built-in type.
+    Other subclasses of `dict` or `list` come back as plain ones, and a new dataclass or model with
+    its fields only. An object that was changed in place is restored in place, so references to it
+    remain valid. Items that move within a list, as after `pop(0)`, are restored as copies.
+
+    Changes inside other objects of libraries are lost. So are changes to attributes, and to keys of
+    the context itself, whose names begin with an underscore. Use such a name for a cache, and for
+    large constant data, since the comparison takes time on the event loop.
+
+    **State that fails the task.** A tool fails the task with `no-durable-context` if it puts a
+    value into the context that cannot be stored, such as a client, a data frame, a `SecretStr` or a
+    field with `exclude=True`. Create such an object before the run, since what the handler has put
+    there is never stored, or store something like its path. A tool that is marked as non-durable
+    may store anything, and while it runs, parallel tools only log a warning for such values. But
+    the task fails if plain data changes while it runs in parallel with an ordinary tool, since a
+    replay could make the change twice.
+
+    The task also fails if a tool changes a context that an earlier run has used, or an object that
+    a running tool of another task can reach. coordq does not notice that tasks use the same plain
+    `dict` one after the other. So begin the name of a shared field with an underscore. Otherwise,
+    what other code writes there during a tool is stored with the tool's step, where operators can
+    read it.
+
+    **State that holds a replay.** If a tool puts one of these values into its own object, its
+    closure or an ordinary object in the context, the run continues. But a replay is held with
+    `state-lost` when it reaches that tool, and the message names the field:
+
+    - A client, or an instance of an ordinary class. Use dataclasses for records.
+    - In the tool's own object or closure, a secret: a field with a name such as `token`, `auth` or
+      `password`, a long value under a name such as `openai_key`, a URL with a password or a token,
+      or a dataclass with private fields.
+    - More than 1 MiB for one call, or new items in a private list, such as `self._seen` or
+      `self._cart.items`.
+
+    A replay is also held if its object lacks the place for a stored change, or if it runs in
+    another process after a tool has left a subprocess running. For a client or a token that is
+    created on first use, begin the attribute's name with an underscore. For anything else that may
+    be lost, put `cache` in the name. `coordq resume ID` lets one task continue without the value.
+
+    **Variables that outlive the task.** The tasks of a process share a module's variables, and the
+    objects that a module or a worker's resource refers to. Their clients, locks, counters, lists
+    and dicts are neither stored nor checked. Nor is a variable with `cache` in its name, with the
+    name of a secret, or that is only filled on first use.
+
+    But a string, path or ID counts as the run's state if a tool assigns it in its own object, its
+    module, or a module, class or module's object that it uses directly. A number is an ID if it
+    replaces `None`, or if its name ends in `_id`. A replay restores such a value, and if two tasks
+    of a process set it at the same time, both fail with `no-durable-context`. A replay in another
+    process is held if the module's variable begins with an underscore, or if a tool has added to a
+    list of its shared object or closure. With `isolation="process"`, everything in the process
+    belongs to the task, and a replay also restores the public lists, dicts and numbers of those
+    modules and objects.
+
+    **Tools that fail or run in parallel.** If a tool fails and the agent continues, its changes are
+    stored with its error. A retry gets the context without the changes of the failed attempt.
+    However, a tool that ends also stores what parallel tools have changed until then. If one of
+    those is later retried or interrupted, it makes its changes a second time, and the logs of the
+    worker and the task get a warning that names the field. So let a tool change the context last,
+    after the calls that can be slow or fail. What the handler changes in a running tool's context,
+    attributes or closure counts as that tool's change, so wait until the tools have ended.
 
     Args:
         function: A function or a method, sync or async.

@@ -73,7 +73,101 @@ async def arun_agent(
     """Runs a graph, an agent or a chain durably. Replaces `agent.ainvoke`.
 
     A finished node does not run again, each call of a model or a tool is a step, and each
-    `interrupt` is an approval. Outside a task, this only calls `agent.ainvoke`.
+    `interrupt` is an approval. A plain chain such as `prompt | model` counts as one node. In a
+    plain listener only budgets and limits apply, and outside handlers this only calls
+    `agent.ainvoke`. Token estimates, provider errors and answers that are cut off are treated as
+    `durable_models` describes, and a tool's changes to objects as `durable_tool` describes.
+
+    **Approvals.** Nodes, tools, subgraphs and sub-agents can all ask. Parallel nodes and tools
+    finish before the task is suspended, and each question gets its own approval. The proposal of
+    `HumanInTheLoopMiddleware` looks like `{"tool": "refund", "args": {"order": 7}}`. Its approval
+    takes `value={"args": ...}`, or LangChain's own form with the one decision for that call:
+    `value={"decisions": [{"type": "approve"}]}`. Any other value goes to the model, and the tool
+    does not run. An answer that `allowed_decisions` does not permit fails the task.
+
+    **Models.** The retries of the provider's client are turned off, unless the model has
+    `max_retries`. `ModelFallbackMiddleware` takes over after the last attempt, and not for a rate
+    limit that names a time. A tool call that was cut off raises `ValueError`. If your server ends
+    its streams with neither a finish reason nor the usage, give the model
+    `require_finish_signal=False`. `True` adds that check for providers other than OpenAI,
+    Anthropic, Gemini and Bedrock.
+
+    **Tools.** Commands and artifacts may contain JSON, messages, pydantic models, dataclasses,
+    dates and the like. Any other object fails the task with `result-not-json`. A tool may return a
+    `Command` for a handoff. A replay restores a tool's changes to `runtime.context`, to lists and
+    dicts in the state or in `configurable`, and to an `InMemoryStore`. It restores the tool's own
+    object and closure even if it skips the calling node, but is held if that node can reach several
+    objects of the tool's class. MCP tools are steps like all others, so a replay lacks what the
+    server kept for the old session.
+
+    **Middleware and sub-agents.** Hooks run in the agent's nodes, and so do not run again once
+    their node has finished. Their own calls of chat models, such as those of
+    `SummarizationMiddleware`, are steps and are counted. So are the calls of sub-agents, including
+    those of a deep agent, whose files in the state are restored too. After a sub-agent's approval,
+    the calling tool starts again, and the sub-agent continues where it stopped. To add a limit for
+    a sub-agent that uses another provider, start it with its own `arun_agent`.
+
+    **Nodes.** A node may wait and spawn tasks through `coordq.current_context()`, whose
+    `idempotency_key` is different for each run of a node. A `RetryPolicy` works as usual: each try
+    asks the model again, and a node that is a subgraph starts over. Once a person has answered, a
+    further try keeps the model's earlier answers. `batch`, `abatch` and `asyncio.gather` need no
+    changes. `invoke` in an `async def` node of an async task cannot be a step. It logs a warning,
+    and with a budget or `limits` it fails the task.
+
+    **Changed inputs.** A restarted node's call is recognized by its input. If the node makes its
+    calls in parallel, a call with another input is always a new call. Otherwise:
+
+    - A model is asked again. But if the node has gone on to a tool or an approval, it keeps the
+      first answer, and logs a warning.
+    - A subgraph's finished nodes keep their results, even if all have finished, and it logs a
+      warning.
+    - A tool runs with the new input after an `interrupt`. After a crash, the task is held.
+
+    If the handler passes the graph another input in a replay, as with `{"id": uuid4()}`, the graph
+    gets the values of the first attempt. Fields of over 2,000 characters are not stored, and a
+    change there only logs a warning, so compute them in `ctx.step`. To start a failed task over
+    with its new input, run `coordq retry ID --from 'LangGraph/<input>'`.
+
+    **What is stored.** When a node ends, the journal gets its writes to the state, the choice of
+    its conditional edges, and what it has changed in place in the state, the context and
+    `configurable`. Values that the state already had are not stored again. `coordq show ID` lists
+    the calls with their nodes, and `coordq retry ID --from NAME` repeats a call or a node. A node
+    that writes a value that cannot be stored, or writes to an `UntrackedValue`, runs again in each
+    replay. If a later node changes such an object in place, it has to return the object too, or the
+    change is lost. A message that a node returns as a tuple or a dict gets another ID in each
+    replay, so return a message object if you keep its ID.
+
+    **Stores and conversations.** Writes to an `InMemoryStore` are stored with their node, and
+    repeated in a worker that has not seen them. Other tasks see only the store of their own
+    process, so use one with a database in production. A checkpointer gets no checkpoints from the
+    middle of a run. If the thread has changed by the end of the run, the task fails with
+    `Conflict`, and the error names the command that repeats it on the new state. Without a
+    checkpointer, load the earlier messages in a step and append the new ones in another, with
+    LangChain's `messages_from_dict` and `messages_to_dict`.
+
+    **Streaming.** `invoke` sends a streaming request, and the text goes to the task's output.
+    Inside a node, `model.stream` yields the whole answer as one chunk, while readers of the task
+    still get the text as it is written. An agent that is itself a node is streamed. These are not:
+
+    - Calls with the tag `nostream`, such as summaries. `model.with_config(tags=["nostream"])` hides
+      one model.
+    - Structured output, models inside tools, and agents that a tool or a node's function calls.
+    - A model with a `cache`, since LangChain skips the cache for streams.
+    - An answer that `PIIMiddleware(apply_to_output=True)` filters. To show it, pass the last
+      message of the final state to `ctx.emit`. Its step stores the unfiltered answer, which
+      operators can read.
+
+    Middleware with the hook `after_model` or `after_agent` counts as a check, so readers get only
+    the last message when the run has ended. The built-in middleware for approvals, limits and to-do
+    lists does not count. Pass `emit=False` if you check the text in `wrap_model_call` or in a node
+    of your own.
+
+    **Deploys.** The names of the agent, its middleware, its nodes and its tools are part of the
+    step keys, so a task in progress is held if you change them. If a tool's parameters change so
+    that an approved call does not match, LangChain asks the model to correct the call, which then
+    needs its own approval. A worker that shuts down hands the run over between two nodes. If a
+    node's next call would probably outlast the drain timeout, it is handed over before that call,
+    and its code outside model and tool calls runs again. `coordq rehearse` finds the effects there.
 
     Args:
         agent: A compiled graph, an agent from `create_agent`, or any other runnable.
@@ -124,7 +218,15 @@ def run_agent(
     approval_timeout: Duration | None = None,
     **keywords: Any,
 ) -> Any:
-    """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
+    """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`.
+
+    A cancel or a timeout ends a sync model call within two seconds, for which the call runs in a
+    helper thread. But its connection stays open until the provider sends the next piece, or without
+    streaming the whole answer. If you have set `max_retries`, the provider's SDK may even retry. To
+    stop paying at once, use `arun_agent`, which a `def` task can call with `asyncio.run`. If a
+    cancel arrives just between two pieces, `ChatAnthropic` leaves its stream open until the next
+    garbage collection.
+    """
     options = ModelOptions(limits=limits, emit=emit, cost=cost, tokens=tokens, events=events)
     runner = _Runner(agent, state, config, keywords, options, run_id, approval_timeout)
     return call_blocking(replace(runner, is_blocking=True).run)

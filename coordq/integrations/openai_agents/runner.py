@@ -124,6 +124,63 @@ def _needs_instance[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
 class DurableRunner:
     """Runs a `DurableAgent` in the steps of the running task. One runner can serve all tasks.
 
+    Token estimates and provider errors are treated as `durable_models` describes, and changes to
+    the run's context as `durable_tool` describes.
+
+    **Tools.** Any tool can raise `coordq.Retry` or `coordq.RateLimited` to be called again. Errors
+    of coordq, such as `BudgetExceeded`, always reach your handler and never the model. A tool's
+    result keeps its type if it is JSON or matches the function's return annotation. Otherwise your
+    code gets it in the form in which the model reads it, which is usually text. If
+    `tool_use_behavior` needs the object, the task fails with `result-not-json` instead. Hosted
+    tools, such as `WebSearchTool`, are part of the model's step.
+
+    **Handoffs.** The inner agents of handoffs and `as_tool` have their own steps and approvals. The
+    function in `handoff(agent, on_handoff=...)` is a step too. See `without_step`.
+
+    **MCP servers.** Connect inside the task, as usual with `async with`. The tool calls are steps.
+    A replay connects again and lists the tools again, so any state that the server kept for the old
+    connection is gone.
+
+    **Sessions.** Each read and write is a step. Only a write that a crash has interrupted is
+    repeated.
+
+    **Guardrails and hooks.** Guardrails, hooks, dynamic instructions and the functions for
+    `needs_approval` and `is_enabled` run again in each replay. They may change the context, and may
+    run agents with a `DurableRunner`. An input guardrail runs in parallel with the first model
+    call, as usual, but function tools and MCP tools start only when it has passed.
+
+    **Streaming.** The text of the agent and of its handoffs is streamed. Structured output is not,
+    nor is the text of agents inside tools and guardrails. With an output guardrail, or an input
+    guardrail that runs in parallel, readers get only the final answer by default. Pass `emit=False`
+    if the model cannot stream.
+
+    **Answers that are cut off.** With the Responses API, any answer that stops at `max_tokens`
+    raises `ModelBehaviorError`, and is not retried. The SDK does not expose its usage, so its
+    estimate is counted. With Chat Completions, only a tool call that is cut off raises that error,
+    and plain text passes. The adapter sees the finish reasons of the SDK's own model classes,
+    including `LitellmModel`. For a model class of your own, it notices only incomplete arguments.
+
+    **Traces.** The SDK's traces have one span for each call of a model or a tool that really ran. A
+    replay starts a new trace, whose group is the task's ID. The spans of agents, turns, handoffs
+    and guardrails are left out, because each replay would repeat them and their tokens.
+
+    **Deploys.** A task is held if you rename the agent with which it began, or remove a handoff
+    that it has called or its `handoff()` wrapper. A tool may get a new optional parameter. The SDK
+    applies patterns, validators and the required fields of nested models only when the tool runs,
+    and tells the model if they reject the call. If the model's arguments break the tool's schema,
+    the key of the approval ends in `with unexpected arguments`.
+
+    **Not supported.** These features raise `Refused` with a message that names the feature, and
+    fail the task even if your code catches the error:
+
+    - `ComputerTool`, `ApplyPatchTool`, `CustomTool`, `LocalShellTool`, and a `ShellTool` that runs
+      locally.
+    - `OpenAIConversationsSession`, a `SQLiteSession` without a file, and sessions that compact
+      themselves.
+    - `sandbox` and `input_queue` in `RunConfig`.
+    - `ModelSettings(timeout=...)` together with `limits`. Give the model's client a timeout
+      instead.
+
     Args:
         limits: Each model call waits until these limits have room for its estimated tokens.
         emit: Whether the model's text is streamed to the task's output. By default it is, but an
@@ -206,9 +263,13 @@ class DurableRunner:
     ) -> agents.RunResultStreaming:
         """Runs an agent like `run`, while you iterate over the result's `stream_events()`.
 
-        So that every replay yields the same events, a model call's events arrive only when its
-        answer is complete. Each text then arrives as a single delta. To see the text while the
-        model is writing it, read the task's output stream instead.
+        The run waits for its approvals inside that loop. Every replay yields the same events, so
+        you can pass them to `ctx.emit`, and readers get each one once. Give the runner `emit=False`
+        if you emit the text yourself.
+
+        For the same reason, a model call's events arrive only when its answer is complete. Each
+        text then arrives as a single delta. To see the text while the model is writing it, read the
+        task's output stream instead.
 
         Outside a task, this only calls `agents.Runner.run_streamed`.
         """
@@ -278,7 +339,12 @@ class DurableRunner:
         input: str | list[agents.TResponseInputItem] | agents.RunState[Any],  # noqa: A002 - as in the SDK
         **options: Any,
     ) -> agents.RunResult:
-        """Calls `run` from sync code, such as a task that is defined with `def`."""
+        """Calls `run` from sync code, such as a task that is defined with `def`.
+
+        It sends all model requests from the worker's event loop, so tasks can share a client, but
+        async tools need another one. If you call `run` with `asyncio.run` instead, create a client
+        of your own inside the coroutine, since its connections belong to that event loop.
+        """
         # Keep the thread's event loop, as the SDK does, since a session may be bound to it.
         try:
             loop = asyncio.get_event_loop()

@@ -54,6 +54,9 @@ def without_step[ToolT: agents.FunctionTool | agents.Handoff[Any, Any]](tool: To
     Such a tool may wait, and may put any object into the run's context. It has to put its other
     effects into `ctx.step`. As a decorator, it goes above `@function_tool`.
 
+    Write `without_step(handoff(...))` if the function in `on_handoff` has to wait, or changes
+    objects outside the context, such as the next agent.
+
     Raises:
         InvalidInput: `tool` is neither a `FunctionTool` nor a `Handoff`.
     """

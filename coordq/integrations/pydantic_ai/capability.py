@@ -89,8 +89,67 @@ _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
 class CoordqDurability(CapabilityBase):
     """A capability that runs an agent's model calls, tools and output functions as steps.
 
-    In a plain listener only budgets and limits apply, and outside handlers it does nothing. The
-    agent needs a `name`.
+    The agent needs a `name`, and each toolset an `id`. Both are part of the step keys, so do not
+    change them while runs are in flight. `run`, `run_sync`, `run_stream` and `iter` are all
+    durable. In a plain listener only budgets and limits apply, and outside handlers the capability
+    does nothing. Token estimates, provider errors and answers that are cut off are treated as
+    `durable_models` describes, and changes to `deps` as `durable_tool` describes.
+
+    **Tools.** Results and `metadata` are stored as JSON, so a pydantic model becomes a dict in the
+    messages of a run. `BinaryContent` is preserved, and so are `bytes`, alone or inside lists and
+    dicts. A tool that puts a client or a data frame into `deps` fails the task, unless it is async
+    and has `durable=False`. State that a toolset or a capability keeps outside `deps` is not
+    restored. A replay connects to an MCP server again and skips its finished calls, so the state of
+    the old session, such as a browser's page, is gone. Use such a server inside one tool.
+
+    **Approvals.** When the model asks for several tools at once, those that need no approval run
+    first, and do not run again on resume unless they have `durable=False`. The approvals are
+    requested one after the other, and the approved tools run once all have been answered. A
+    parameter's default is part of what the person approves, so a deploy that adds even an optional
+    parameter changes the proposal, and holds the task.
+
+    **Errors.** `UsageLimitExceeded`, a wrong API key, a prompt that is too long and used-up credits
+    are raised without a retry. A tool call that was cut off raises `IncompleteToolCall`. The
+    provider's client makes no retries of its own, unless you set `max_retries` in the model
+    settings. You do not need `RetryOnModelErrors`, since each of its attempts would be a step with
+    retries of its own.
+
+    **Fallback models.** With `FallbackModel(first, second)` as the agent's model, the whole chain
+    is one step, and each retry begins with the first model. With
+    `capabilities=[ModelFallback(second), CoordqDurability(models={"second": second})]`, each model
+    has its own step. A model is then called once if another can take over, even if its provider
+    asks for a delay, and only the last model is retried. All models take from the same limits. If
+    the `fallback_on` of either class inspects responses, pass `emit=False`. Otherwise the task
+    fails, since readers would get the text before it is checked.
+
+    **Output functions.** The result must be JSON, or have the type of the return annotation. The
+    validators of that result are part of the same step. An output function cannot wait, so ask for
+    an approval in the handler, after `run`. With `run_stream` it is also called for partial outputs
+    in each run, so check `run.partial_output` before it has any effect.
+
+    **Sub-agents.** The text of an agent that a tool runs appears in the same stream, unless that
+    agent has `emit=False`. With `usage=run.usage`, its usage is added to the outer run when the
+    tool returns, including in a replay.
+
+    **Streaming.** Text is streamed, but thinking and structured output are not. Output validators,
+    a `TextOutput` function, and capabilities with the hook `after_model_request` or a hook for
+    `output_process` count as checks of the output. Pass `emit=False` if the model cannot stream. So
+    a `FunctionModel` needs that option or a `stream_function`, and you give it to the agent when
+    you create it.
+
+    **Event handlers.** A handler that you pass to `run` is not a step, and gets the events again in
+    each replay. If it changes any state, pass it as `event_stream_handler` here instead. As with a
+    tool, the task fails if a parallel tool with `durable=False` changes `deps` while that handler
+    runs.
+
+    **Workspaces.** Instructions and hooks can use the agent's workspace, as in
+    `await run.workspace.read_text("rules.md")`. Each such call is a step, so a replay gets the same
+    text even if the file has changed. Its path or command is part of its key, and must be the same
+    in each run. coordq stores the files only of a `LocalWorkspace` in the folder of
+    `ctx.workspace()`. Every worker must be able to reach any other workspace. If it is gone when a
+    run continues, the task fails at the next tool call. pydantic-deep keeps its files in memory by
+    default, so give it `workspace=LocalWorkspace(folder)`. Its built-in sub-agents and summaries
+    lack this capability, so their model calls are not stored or counted.
 
     Args:
         limits: Each model call waits until these limits have room for its estimated tokens.
@@ -99,7 +158,8 @@ class CoordqDurability(CapabilityBase):
             has passed.
         events: Whether to also stream tool calls, their results and approvals, as AG-UI events.
         cost: A function that returns how much a response costs the task's budget. By default, the
-            cost is the token count.
+            cost is the token count. For cents, pass
+            `lambda response: float(response.cost().total_price) * 100`.
         tokens: A function that returns how many tokens a response takes from limits. By default,
             all its input and output tokens count.
         approvals: Whether tools with `requires_approval=True` wait for `client.tasks.approve`.

@@ -215,7 +215,7 @@ def test_a_program_that_runs_as_a_step_changes_the_files_of_its_task(
         yield program.write(Path(folder[0], "by_tool"), "made")
 
     conversation = model.expect("Make two files", script)
-    (command,) = re.findall(rf"\| {program.title} \| `(.+)` \|", read_page("agents/coding-agents"))
+    (command,) = re.findall(rf"\| {program.title} \| `(.+)` \|", read_page("agents/any-agent"))
     project = machine.folder / "project"
     project.mkdir()
     example = shlex.quote(str(DOCS / "examples/agents/coding.py"))
