@@ -41,7 +41,11 @@ if TYPE_CHECKING:
 
 
 class AsyncJob:
-    """A first task and all that it causes. Get it from `client.jobs.get` or `ctx.job`."""
+    """A first task and all that it causes. Get it from `client.jobs.get` or `ctx.job`.
+
+    The job's ID is that of its first task, or that of the flow if a flow began it. It is also the
+    default `correlation_id` of the job's messages. The HTTP API shows jobs too.
+    """
 
     def __init__(self, client: AsyncClient, job_id: str) -> None:
         self._client = client
@@ -64,8 +68,12 @@ class AsyncJob:
     async def cancel(self, reason: str = "cancelled by request") -> None:
         """Stops all tasks and messages of the job, and any that it causes from now on.
 
-        Clean-up steps still run, and so do the tasks that they start. Retrying one of the job's
-        tasks lifts the cancellation.
+        Clean-up steps still run, and so do the tasks and messages that they cause. Retrying one of
+        the job's tasks lifts the cancellation.
+
+        The job stays cancelled for a week. A consumer from `client.bus.subscribe` still gets the
+        job's messages. To stop only one task with its children, questions and sessions, cancel that
+        task.
         """
         engine = self._engine
         await engine.run(calls.cancel_job(self.id, check_is_text("reason", reason)))
@@ -77,7 +85,8 @@ class AsyncJob:
     async def cost(self, *, by: Sequence[CostField] = ()) -> Bill:
         """Returns what the job's tasks and listeners have spent so far, in all their attempts.
 
-        The bill outlives their results, for as long as the history reaches.
+        The bill outlives their results, for as long as the history reaches. Like the history, the
+        oldest bills are deleted when Redis is nearly full.
 
         Args:
             by: How to group the cost: any of "agent", "task", "model" and "tenant".
@@ -114,6 +123,9 @@ class AsyncJob:
 
         This scans the whole namespace. If it is interrupted, get the job by `job.id` and repeat it.
         Memories that the job has added stay, since they belong to its tenant.
+
+        The tenant's sums for a period stay too, and so does the work of detached children and
+        listeners, which are jobs of their own.
 
         Args:
             timeout: How long to wait for clean-up steps and running handlers, in seconds. After
@@ -178,6 +190,8 @@ class AsyncJobsAPI(AsyncAPIBase):
 
         Spending is summed for each hour, and an hour counts if it begins in the period. The sums
         are kept for 62 days, or for the history's `max_age` if that is longer.
+
+        The sums have a size limit too, so `since_ms` of the bill says from when they are complete.
 
         Args:
             tenant: Count only this tenant. By default, all work counts.

@@ -93,6 +93,10 @@ class SessionView(JSONFields):
 
     This is the reason passed to `close`, or one of "empty", "idle", "deadline", "max-turns",
     "max-bytes", "speaker-failed" and "cancelled".
+
+    "empty" means that the last participant has left. "speaker-failed" means that the `next_speaker`
+    of a round-robin session has failed to answer: its turn has become a dead letter, or its task
+    has failed or was cancelled.
     """
     order: str
     """Either "free" (anyone may speak at any time) or "round-robin" (participants take turns)."""
