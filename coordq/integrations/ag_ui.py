@@ -69,6 +69,52 @@ async def stream_run(
     interrupts, those approvals are granted or rejected first. An approval is granted only by the
     status `resolved` with the payload `{"approved": true}`.
 
+    **Approvals.** The `metadata` of an interrupt has the approval's `key` and `proposal`. The
+    request that answers it may go to any web server, and continues the stream where it ended. An
+    approved tool runs as it was proposed, since a page cannot change the call. Any other payload,
+    or the status `cancelled`, rejects the approval, and an optional `note` in the payload tells the
+    model why. Anyone who may call your endpoint for a task can approve its requests, so do not
+    serve a task this way if somebody else has to review them.
+
+    **Crashes and failures.** If a worker dies, the response stays open, and another worker
+    continues the task. If the model was in the middle of an answer, the page gets a
+    `MESSAGES_SNAPSHOT` without the partial answer, followed by the new answer. Events that the
+    snapshot has removed are sent again. If the task fails or is cancelled, the response ends with
+    `RUN_ERROR`, which does not reveal the task's error.
+
+    **Reloading a chat.** Store the task's ID, and call `stream_run` for it without `resume`. If a
+    nearly full Redis has deleted the output, the response ends with `RUN_ERROR` and the code
+    `output-lost`. The run may well have succeeded, so show the task's result instead of asking the
+    user to try again.
+
+    **Shared state.** A Pydantic AI tool can return AG-UI events, such as a `StateSnapshotEvent`,
+    either directly or in the `metadata` of a `ToolReturn`. They are sent when the tool ends, and
+    each must fit into a chunk of 64 KiB. Prefer snapshots to deltas, since a tool that runs again
+    after a crash sends its events again.
+
+    **The events of an adapter.** With `events=True`, which is off by default, the task's stream has
+    dictionaries between the strings of the text. Reading them with `handle.stream()` needs no
+    further package. Their `type` is one of these:
+
+    - `TOOL_CALL_START`, with `toolCallId` and `toolCallName`, when the model has requested a tool
+      call.
+    - `TOOL_CALL_ARGS`, once or several times, with `toolCallId` and a part of the arguments as JSON
+      in `delta`.
+    - `TOOL_CALL_END`, with `toolCallId`, when the arguments are complete.
+    - `CUSTOM` with the `name` "approval", when the call needs an approval. Its `value` has the
+      approval's `key` and the `tool`, which is None for a graph's own `interrupt()`.
+    - `TOOL_CALL_RESULT`, with `toolCallId` and `content`, when the agent passes the result to the
+      model, or the run ends with it. The results of parallel tools therefore arrive together.
+
+    The `content` is what the model reads, which may also be an error or a rejection. It is
+    truncated after 10,000 characters, with a note that says so. Tools that the provider runs, such
+    as its web search, have no events. With Pydantic AI's `run_stream`, a tool that is called
+    together with the final output has no result event, so prefer `run`.
+
+    **Other tasks.** A task needs no adapter. Its strings are sent as text, dictionaries that are
+    AG-UI events as they are, and any other chunk as a `CUSTOM` event named "chunk". Only one task
+    is shown, so read `job.stream()` to show a team of agents.
+
     Args:
         client: The client that reads the task.
         task_id: The task that runs the agent.

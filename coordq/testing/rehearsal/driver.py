@@ -64,6 +64,86 @@ def rehearse(
     process, so the test's mocks do not apply to them, but its environment variables do. Sleeps and
     delays are skipped. `coordq rehearse` makes the same checks.
 
+    To use a scripted model, set the provider's address in the environment, or rehearse a small file
+    that imports your application and replaces the model. Redis and the blob store are private,
+    whatever `COORDQ_URL`, `coordq.configure` or `coordq.connect` say, but your own databases and
+    services are the real ones.
+
+    Sleeps, delays and the pauses before retries are skipped up to twenty times. A task that never
+    ends, such as a chat, is checked up to the wait at which the rehearsal stops, and counts as
+    unfinished. Tasks run one at a time. One with `isolation="process"` runs in a thread, where it
+    cannot install signal handlers. Plain listeners run, but are not checked.
+
+    **Effects outside steps** are faults if a step, a wait, a retry or another effect follows them.
+    In a LangGraph node, an effect is a fault if the same node goes on to a model, a tool or
+    `interrupt`. Call `coordq.current_context().step` there, or move the effect into a node of its
+    own. These effects are seen:
+
+    - POST, PUT, PATCH and DELETE in httpx, aiohttp, and whatever uses `http.client`, such as
+      requests, urllib, httplib2 and boto3.
+    - SQL that changes data in sqlite3, aiosqlite, psycopg 3, asyncpg and PyMySQL, and in any driver
+      under SQLAlchemy or Django.
+    - Mail through smtplib.
+    - Commands of `subprocess`, asyncio and `os.system`.
+    - Files that are opened with the mode "a".
+
+    Calls that are usually safe to repeat are not reported: requests with an idempotency key,
+    searches, GraphQL queries, requests for a token, upserts, commands such as `git status`, and
+    commands such as `git clone` that fill a workspace. The rehearsal repeats them when it replays,
+    as a worker does, so put a search that you pay for into a step. Logging, telemetry and imports
+    are not reported either, and a library's own appends and SQLite files are notes. A rehearsal
+    cannot tell which code `ctx.checkpoint` lets a handler skip, so accept the effects in that code
+    with `# coordq: replay-safe`. That comment also accepts files.
+
+    **Files outside the workspace.** For a command, the rehearsal looks for changed files in the
+    command's folder and in the current folder, so do not let other programs write there meanwhile.
+    It ignores logs and caches, and temporary files unless later code reads them. With
+    `check_files=False`, the files are notes.
+
+    **Lost state.** The rehearsal reports the first line that reads a global variable, attribute,
+    list or dict which a finished step has changed. That includes the variables of code that a tool
+    runs with `exec` or IPython. Return the value from the step, or keep it where an adapter
+    restores it, or in a shared database. With `durable_models`, you can decorate only the effect,
+    so that a replay sets the state again. To accept the finding, put the comment on the line that
+    reads or on the line that writes. A function that tests a value before it assigns it counts as a
+    cache or a lazy client, and counters that nothing reads are ignored. A step that leaves a
+    subprocess running, such as a development server, is a fault.
+
+    **The replay in a new process** comes at the end, for each task that has steps and has not
+    failed. No step runs there, apart from a node or tool whose result could not be stored. As on a
+    worker, it writes the files outside steps again, and runs your module-level code again,
+    including any model calls there. If a handler ends with an effect, its replay stops before that
+    effect.
+
+    It is a fault if the replay is held, raises an error, or returns another result. A result that
+    differs only in timestamps and durations is a note. If the replay has read a file that the first
+    run wrote later, the fault names that line. It is also a fault if the handler reads a table or a
+    URL outside steps, a step writes to it, and more steps follow. A chat that loads its history and
+    then stores the new question does that.
+
+    **When the rehearsal stops early.** A step that fails is retried, but the rehearsal stops before
+    the retry would repeat SQL or a request that writes, such as a model call. After it has found an
+    effect outside steps, it stops at the next wait or retry, and leaves out the last replay. If the
+    handler sends data in a protocol that coordq does not know, such as IMAP or Redis, the line is
+    reported, and the command asks before it replays. The same applies to psycopg2, to MCP tools
+    outside steps, and to rows that a library inserts into SQLite. Without a terminal, the rehearsal
+    stops there, unless you accept the line.
+
+    **What a rehearsal cannot see.**
+
+    - Clients whose networking is not written in Python, such as gRPC, pycurl, curl_cffi,
+      mysqlclient and confluent-kafka. It really repeats their effects outside steps. The same is
+      true for a GET request that changes something, for aiohttp's WebSockets, for unknown protocols
+      on uvloop, and for the pools of `multiprocessing`.
+    - A file or a psycopg2 connection that was opened before the task began, a `sqlite3` connection
+      with its own `factory`, and files that a library writes in C or Rust, as some vector stores
+      do.
+    - State inside a library's objects, such as a browser's open page, and processes that a shell or
+      a library leaves running.
+    - A value that changes slowly, such as today's date in a prompt.
+    - A store that looks like a cache, if only the function that fills it reads it.
+    - After a wait, a plain list or dict that the handler has passed to an earlier step.
+
     Args:
         target: The file, folder or module that defines the task, as for `coordq worker`.
         task: The name of the task.

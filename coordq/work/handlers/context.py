@@ -123,6 +123,11 @@ class Context[ClientT = AsyncClient]:
 
     `deadline` is the time at which the run is stopped, as a `time.monotonic()` value, or None if
     the run has no time limit.
+
+    If an async handler forgets `await` before a method such as `wait_approval` or `spawn`, the task
+    fails with `not-awaited` at its next step or when it returns. You may keep a call in a variable
+    and await it later. But a wait must have been awaited, or given to an asyncio task, before the
+    next step, spawn or message. If you no longer need a call, call its `close()`.
     """
 
     __slots__ = (
@@ -241,6 +246,9 @@ class Context[ClientT = AsyncClient]:
 
         The key is the same in every attempt, so a repeated request is recognized. Inside a step,
         the key is specific to that step. Add a suffix if a run or a step makes several requests.
+
+        If a retry loop of your own repeats a failed step with the same key, function and arguments,
+        the step keeps its idempotency key. A step that a rewind has dropped gets a new one.
         """
         outer = self._enclosing
         suffix = f":{short_hash(outer.effect_id.encode())}" if outer else ""
@@ -298,6 +306,22 @@ class Context[ClientT = AsyncClient]:
         """A client of the worker's namespace: async in an async handler, sync in a sync one.
 
         In middleware it is always async. All runs of the process share it: do not close it.
+
+        `delay`, `enqueue`, `enqueue_many`, `publish` and `send` need no step. They are stored when
+        the next step, spawn or wait begins, up to 100,000 calls between two steps. A replay then
+        sends nothing and returns the earlier handle or result, although that task may have expired
+        during a long wait. A session is likewise opened, closed and spoken in once.
+
+        A call is recognized by its task or topic, its arguments, and the steps and waits before it.
+        Arguments that differ only by the current time count as the same. An additional call after
+        all earlier ones is sent. Any other difference, such as a new `uuid4()`, today's date, a set
+        in another order or a loop over rows that have changed, holds the task until `coordq resume`
+        sends the call. Inside a step, a node or a parallel branch, such a call is sent and logged
+        instead. A task with an `id` and a message with a `key` are identified by those alone, so an
+        `id` must come from a step or from your database.
+
+        A replay repeats `flows.run`, `bus.ask`, `bus.route` and a publish with `causal=`, so put
+        those into a step.
         """
         if self._is_around_sync_handler():
             async_client: ClientT = self._provider(True)  # noqa: FBT003 - as ClientProvider
@@ -325,7 +349,8 @@ class Context[ClientT = AsyncClient]:
         """The tenant of this task, which its children inherit. None if it has no tenant.
 
         In a listener it is the tenant of the handler that sent the message. In a batch it is None
-        unless all tasks have the same tenant.
+        unless all tasks have the same tenant. `client.tenants` describes the places where there is
+        no current tenant.
         """
         tenants = {task._claim.spec.tenant for task in self.tasks}  # noqa: SLF001
         return (tenants.pop() or None) if len(tenants) == 1 else None
@@ -337,6 +362,9 @@ class Context[ClientT = AsyncClient]:
         An async handler is interrupted at its next `await`; a sync one has to check. Inside a step
         it is also true when that step has timed out or was cancelled. Inside a clean-up step after
         a cancel, it is false until the time for the clean-up is over.
+
+        A timeout and the shutdown of a worker count too. To distinguish a cancellation from them,
+        read `cancel_requested` from `ctx.client.tasks.get(ctx.task_id)`.
         """
         step = self._step
         if step is not None and step.is_after_stop:
@@ -356,7 +384,10 @@ class Context[ClientT = AsyncClient]:
         return self._draining is not None and self._draining.is_set()
 
     def raise_if_cancelled(self) -> None:
-        """Raises asyncio.CancelledError if this run has to stop."""
+        """Raises asyncio.CancelledError if this run has to stop.
+
+        `except Exception` does not catch it, so clean up in `finally`.
+        """
         if self.cancelled:
             raise asyncio.CancelledError
 
@@ -382,6 +413,10 @@ class Context[ClientT = AsyncClient]:
         remaining: Duration | None = None,
     ) -> None:
         """Reports progress: `done` of `total`. This is cheap; only the last report is kept.
+
+        The call does not block, and is not awaited. Without `total`, the report's `fraction` is
+        None. The forecasts of flows and plans use the time that is left. The reports of all tasks
+        are also published to the topic `task.progress`.
 
         Args:
             done: The amount of work completed.
@@ -431,10 +466,49 @@ class Context[ClientT = AsyncClient]:
         Call `spend` inside the step that spent the units. Code outside steps runs again in each
         replay, so the units would be counted again.
 
+        **What counts.** Spending counts even if the step fails afterwards, and a replayed step
+        spends nothing. Without a budget, the cost of each step is still recorded. The dashboard and
+        the history show it. If a worker is killed, spending since the task's last step, spawn,
+        checkpoint or stored chunk may not be counted.
+
+        **When a budget is used up.** Only steps and spawns are checked, and the worker logs a
+        warning if a task keeps spending outside steps. Clean-up steps, and the steps inside them,
+        may still start for 30 seconds. These are the steps in an `except` block, and those with
+        `cleanup=True`. Once one of them has spent something, further steps are rejected, so that a
+        fallback to another model cannot escape from the budget. A higher budget does not let the
+        run continue with a resource that its clean-up has deleted. Add `--from STEP` to
+        `coordq retry`, naming the step that created the resource.
+
+        **Children.** To give a sub-agent its own budget and timeout, write `ctx.spawn(research,
+        args, budget=20_000, total_timeout=300)`. If it runs out of either, `wait_for` raises
+        TaskFailed, which the parent can catch. The tasks and flows that a handler enqueues count
+        against its budget too, unless they have their own. A new cap from
+        `coordq retry ID --budget UNITS` continues all tasks that have stopped at the old one.
+
+        **Listeners.** A message carries the budgets of its sender. The listener's model calls, its
+        `spend` and the tasks that it enqueues count against them. Once a budget is used up:
+
+        - A model call through an adapter or `durable_models` is not sent, and raises
+          BudgetExceeded.
+        - A listener that reports a call of its own with `spend` gets BudgetExceeded from its next
+          `publish`, `send`, `ask` or `say`.
+        - A listener that spends nothing runs as usual.
+
+        After BudgetExceeded, the message becomes a dead letter without another delivery, and the
+        sender's `ask` raises that error too. `coordq retry ID --budget UNITS` delivers such
+        messages again, even if the task itself has succeeded. The task that owns the budget is kept
+        for a day after the last message, whatever its `result_ttl`. After that, model calls raise
+        TaskNotFound.
+
+        **Quotas.** A quota counts a model's tokens even if the budget is in money. For a quota in
+        money, give the adapter your price function as both `cost` and `tokens`. The task's other
+        limits then count money too.
+
         Args:
             units: The amount that budgets are charged, and that is shown as the cost.
             tokens: The amount that the quotas of limits are charged. Defaults to `units`. Pass it
-                if `units` is a price.
+                if `units` is a price. Pass 0 for a price that no limit should count, such as the
+                fee of a search API.
             model: The model or service that was paid, for `job.cost(by=["model"])`.
 
         Raises:
@@ -477,7 +551,8 @@ class Context[ClientT = AsyncClient]:
     def log(self, text: object) -> None:
         """Adds a line to the task's log, which keeps the last 1,000 lines.
 
-        Lines are truncated to 4,096 characters.
+        The call does not block, and is not awaited. Lines are truncated to 4,096 characters, and
+        are kept for a day.
         """
         if self._reporter is not None and not self._over:
             line = mask_texts(str(text), current_secrets(self._claim))
@@ -519,6 +594,94 @@ class Context[ClientT = AsyncClient]:
         """Runs a function once, and stores its outcome: `await ctx.step("draft", write, topic)`.
 
         `ctx.step.options(...)` changes how it is retried and limited. See `coordq.StepCaller`.
+
+        **Results.** A result must be JSON, or have the type of the function's return annotation.
+        That includes the responses of a provider's SDK, even with a value that the SDK does not
+        know yet. `client.tasks.steps` returns the results, even while the task runs. A task's
+        journal holds 100,000 entries, about one for each attempt of a step, each spawn and each
+        wait. A longer run calls `continue_as_new`. To vary the model or the tools by user, pass
+        their names as arguments of the task.
+
+        A result has the same limits as the result of a task, and goes to the blob store when it is
+        over 1 MiB. A replay loads the results again, so return the path or URL of a large file
+        instead of its content. The arguments of a step are not stored, so passing it a growing
+        message history takes no space.
+
+        **Parallel steps.** If one of them fails, those that are running still finish and are
+        stored, but an `asyncio.TaskGroup` cancels them when it gets the error of the last attempt.
+        A key that is not safe raises an error with the code `ambiguous-key`. The task then fails
+        even if your code catches that error, and only steps that clean up, such as those in the
+        `except` block, still start.
+
+        **Retries.** Between two attempts the task holds no worker, and `coordq why` names the step
+        and its error. Leave the retries to coordq, since each round of a loop of your own, or of
+        tenacity, gets all the attempts again. A step that raises `coordq.RateLimited` is repeated
+        later without using an attempt.
+
+        Some errors would be the same in every attempt, so they fail the task at once. These are a
+        rejected approval, an expired wait, a budget that is used up, a result that is too large,
+        and mistakes such as `ambiguous-key`. Remove the cause and run `coordq retry`, which does
+        not repeat the completed steps.
+
+        **After the last attempt.** The handler gets a copy of the error. It has the same class,
+        message and cause, and the attributes that hold plain data, but no dataclasses or models.
+        The `response` of an error from httpx, requests or an SDK built on them keeps its status,
+        its headers and the first 16 KiB of its body. If you need anything else, catch the error
+        inside the step and return it in the result. Once the handler has continued after the error,
+        every run gets that error, unless you rewind the task.
+
+        **Sagas.** These rules apply to compensations, the steps in an `except` block that undo
+        others:
+
+        - A wait, the retry of a step and a deploy do not start a compensation, because the task
+          continues afterwards. Only steps are prevented from running in these cases, so do not undo
+          anything outside a step.
+        - A cancellation reaches only a `try` block that the handler has not left. If its last
+          approval is given just before the cancellation, the task succeeds, and nothing is undone.
+        - A waiting task without stored steps is usually cancelled without a replay. So if child
+          tasks make the bookings, begin the saga with a step, such as one that chooses their
+          reference.
+        - Run branches that compensate for themselves in a `TaskGroup`. When one of them fails,
+          `asyncio.gather` neither cancels the others nor waits for them, so the task ends without
+          their compensations.
+        - A step that has failed or was cancelled may have had its effect. A compensation for such a
+          step has to accept a booking that does not exist.
+        - After the `timeout` of a step, a plain function continues in its thread, and may book
+          after the compensation has run. Use an async function, or the timeout of your HTTP client.
+        - `coordq show` lists a failed compensation with its errors. If the task has failed because
+          of a step, `coordq retry` continues with that compensation. It never continues the saga
+          with a booking that was released.
+        - Once the budget is used up, the first compensation that calls `spend` is the last one to
+          run, and none starts after 30 seconds. The task then fails with `budget-exceeded`,
+          although some bookings stand. So leave cancellation fees out of the budget, or run the
+          free compensations first. `coordq retry ID --budget UNITS` runs the remaining ones. Do
+          that before a rewind, which would make those bookings a second time.
+
+        **Effects outside steps.** If a replay is about to repeat a write outside a step, the task
+        is held first (`effect-repeated`). This applies to a POST, PUT, PATCH or DELETE request, a
+        mail, an SQL `INSERT`, and an `UPDATE` such as `n = n + 1`. These calls pass:
+
+        - A request with an `Idempotency-Key` header. A bare UUID does not count, since Stripe's SDK
+          and others make one up for each call, so give them `ctx.idempotency_key`. A worker cannot
+          tell whether any other key is the same in each run.
+        - Model calls. The task's log warns of each line that pays for a call again.
+        - Searches, GraphQL queries, requests for a token, upserts and other SQL.
+        - Logging, telemetry, imports, the hooks of middleware, and coordq's own traffic.
+        - Commands, appends to files, and SQLite files that are temporary, in a workspace, or a
+          library's.
+
+        A call counts as a repeat if a stored step, spawn or wait follows it. After a crash, a
+        timeout or a shutdown, a call that follows the last stored step is held too. A retry after
+        the handler's own error may repeat what follows its last stored step, and a task without a
+        journal is never held.
+
+        A worker misses the clients that a rehearsal cannot see. It also misses a call that directly
+        follows a wait, if the run crashed before it began another step, or if the wait ended in
+        memory and the next step has not finished.
+
+        After `coordq resume`, the task may repeat that call in all its later replays, but another
+        line holds it again. If you move the call into a step under `ctx.patched`, a held task skips
+        the new step if it has stored a later call, and otherwise runs it.
         """
         handler = self._handler
         options = StepOptions(
@@ -562,16 +725,100 @@ class Context[ClientT = AsyncClient]:
         creates it again. Every later change is stored with the outcome of a step, and a replay
         restores it with that outcome. `client.tasks.save_files` reads the stored files.
 
+        **The starting point** is what the folder holds before the first step. coordq does not
+        compare its files between runs, but a replay is held if stored changes write into a folder
+        that it lacks. So if a folder's name could change between runs, create it before the first
+        step, where coordq notices that. Run a build tool that compares modification times, such as
+        `make`, in a step, because in a replay the starting point is newer than the restored edits.
+        If an agent installs packages into an excluded folder, tell it in its prompt to install them
+        again when they are missing.
+
+        **What is stored.** A step stores new and changed files, deletions, permissions,
+        modification times, symbolic links and empty folders. A model call does not scan the folder.
+        What changes between steps is stored with the next step, before a wait, or at the end of a
+        block that raises no error. For that purpose, the block adds steps whose keys begin with
+        `<workspace>`. So use `patched` to add a workspace while tasks are in progress.
+        `coordq show` and the dashboard say how many files each step has changed. Each version of a
+        file is kept until the task expires, or until a nearly full Redis deletes it.
+
+        **Failed and parallel steps.** A step that runs again, also after a rewind, starts from the
+        stored files. A step whose error reaches the handler keeps its files, and so does a failed
+        attempt of a node with LangGraph's `RetryPolicy`. A step that finishes while another one is
+        running also stores what the other has written so far. If that other step is then
+        interrupted, it may find its own half-written output, and the task's log warns about that.
+        So let parallel steps overwrite their files instead of appending to them. Start the threads
+        and asyncio tasks that use the folder inside the block, and give each its own files.
+
+        **Limits.**
+
+        - The scans take longer with more files, so exclude large folders of dependencies.
+        - Open and close a file within one step. A replay cannot restore its position or its buffer.
+        - What a background process writes after the last stored step is lost in a crash. A process
+          that you do not stop could write into the folder of the task's next run.
+        - The order in which a folder lists its files is not restored. Sort a listing that you make
+          outside a step.
+        - Hard links come back as separate files, and the setuid, setgid and sticky bits are
+          dropped. Pipes and sockets are not stored, and the task's log says so.
+        - A scan compares sizes and times, so it may miss writes through a memory map that stays
+          open across steps, apart from SQLite's. In a file with several hard links, it also misses
+          an edit that keeps both the size and the modification time.
+        - A task has one workspace at a time. `checkpoint` and `continue_as_new` cannot be called
+          inside the block.
+        - coordq never follows a link out of the folder, and other users of the machine cannot read
+          it. Do not mount anything inside the folder, since all of its contents are removed.
+
+        **The disk.** The folder is `coordq-workspace-<task ID>/files` in the temporary folder, or
+        in `COORDQ_WORKSPACE_DIR`, which must be an absolute path on a local file system. A replay
+        at another path is held until a worker with the right path continues it. Each worker removes
+        the folders that dead workers have left behind, when it starts and then once a minute. If an
+        earlier run still uses the folder, as on a frozen worker, the task waits for that run to
+        end, or continues on another machine.
+
+        **Tests.** `FakeContext` and the test workers give the task a real folder, and restore its
+        files as a worker does. If a test passes a `FakeContext` to a function that is not a task,
+        only the failed step is called again, so it finds what its failed attempt has written.
+
+        **Files outside a workspace.** Unless the task has `check_files=False`, a worker notes the
+        files that steps and nodes create, edit or delete elsewhere, also through commands and
+        SQLite. A replay that lacks such a change is held before anything new runs. This happens on
+        another disk, and when the handler's own set-up writes the original again. If another task
+        has changed the file since, the task is held only if the file is back at its original
+        content, or if a file that Python code wrote below the worker's folder is gone. The check
+        has these limits:
+
+        - It notes at most twenty files and twenty deletions, and forgets the files that the task
+          has created and removed again.
+        - Around a step that starts a command, it compares up to 2,000 entries of the command's
+          folder, apart from `node_modules` and virtual environments. What other tasks write there
+          meanwhile counts too. It misses what the command writes elsewhere, so pass `cwd=` instead
+          of `cd`.
+        - A blocking call in async code, such as `subprocess.run`, waits at most 20 ms for that
+          scan, so the check may miss what the call deletes in a large folder.
+        - A change of a SQLite file counts for the steps that have run a statement other than
+          `SELECT` on it. With Django, any query counts. If a connection has its own `factory` or
+          its own thread, as in aiosqlite, the change counts for all steps that the process is
+          running.
+        - It misses what other libraries in C write, and new links, empty folders and changed
+          permissions.
+        - It leaves out the caches and lock files that commands and SQLite write, such as
+          `http_cache.sqlite`. Source code such as `cache.py` counts.
+        - It leaves out hidden names such as `.git`, apart from a project's well-known ones, such as
+          `.github`, `.gitignore` and `.env`.
+        - It leaves out bytecode, `*.log` files and folders named `log` or `logs`. Files in the
+          temporary folder count only if the worker was started inside it.
+
         Args:
             exclude: Patterns such as "node_modules", "*.tmp" or "build/cache". Files and folders
-                whose name or relative path matches one are neither stored nor restored.
+                whose name or relative path matches one are neither stored nor restored. A name
+                matches at any depth, and a path such as "/build" only from the top of the folder.
 
         Raises:
             InvalidInput: The block is inside a step, a node or another workspace, or a task without
                 `isolation="process"` changes its working directory to the folder.
             PayloadTooLarge: A step's changes cannot be stored (`files-too-large`). That is the case
                 above 45 MiB, and without a blob store above 1 MiB once they are compressed and
-                encoded. The task fails even if the handler catches the error.
+                encoded. The task fails even if the handler catches the error, and the message names
+                the largest file or folder.
             CoordqError: The folder cannot be created, read or written (`workspace-unusable`).
         """
         from coordq.work.replay.files.block import WorkspaceBlock
@@ -589,7 +836,26 @@ class Context[ClientT = AsyncClient]:
         waits for Redis only if 100 chunks or 64 KiB are still on their way.
 
         If a step fails or runs again, readers are told to drop its chunks. Outside steps, a chunk
-        that an earlier run has emitted is not sent again.
+        that an earlier run has emitted is not sent again. At the first chunk that differs, readers
+        get a drop for the rest.
+
+        An idle worker sends a chunk at once. While more keep coming, a process sends the chunks of
+        all its tasks together, every 100 ms. A task's chunks are stored before its next step
+        result, spawn or checkpoint, and before it waits or ends. A worker that is killed may lose
+        its last few chunks, which no reader has seen.
+
+        Chunks are sent by the worker's event loop, so an async handler that blocks the loop can
+        delay them. If the handler has blocked for 50 ms since its last chunk, the call waits for
+        Redis. With a blocking client, use a `def` handler or step. Call `emit` without `await`
+        there, and in the threads of an async handler.
+
+        To report a tool's progress, emit a dict inside its step, such as
+        `{"tool": "search", "status": "started"}`. Readers should then join only the chunks that are
+        strings.
+
+        Cancelling a task leaves its chunks in place, and its stream ends with the state
+        `cancelled`. To continue a conversation from what the user saw, read the stream again, and
+        pass the joined chunks to the next run.
 
         Raises:
             InvalidInput: A value is not valid.
@@ -608,6 +874,31 @@ class Context[ClientT = AsyncClient]:
 
         Use it to add, remove or change steps, spawns and waits while tasks are in progress. Delete
         the call and the old path once the tasks from before the change have ended.
+
+        `coordq check-replay` tells you when that is safe. A task keeps its answer until it
+        continues as new. The exception is a rollback before the new path has stored anything. The
+        task then follows the old code, and gets false from then on.
+
+        You need no patch for the calls before a checkpoint, once the handler has read `state`. You
+        may also change the proposal of an approval until the task has acted on the answer. The
+        person is then asked again, even after a rollback.
+
+        A replay compares keys and types. It does not notice the following changes, so avoid them or
+        put them under `patched`:
+
+        - Swapping or removing calls with the same key that follow each other, such as two sleeps.
+          Give each its own key, as in `ctx.sleep("30d", key="grace period")`.
+        - Adding a wait directly before others with the same key and proposal. They differ only by
+          their order, so their answers shift.
+        - Renaming a step inside an unfinished step. The renamed step runs again.
+        - Renaming a step that has stored nothing, because it was running at a crash or was
+          rate-limited. It gets a new idempotency key.
+        - Changing the logic between calls, so that the same stored result leads to another
+          decision.
+        - Adding `publish` or `emit` before the place at which the replay stops. These calls take
+          effect.
+        - Renaming a signal for which a task is waiting. Nothing wakes that task, so it is not held,
+          but `coordq check-replay` reports it.
 
         Args:
             name: The name of the change. A task gets the same answer for it in all places and runs.
@@ -634,6 +925,10 @@ class Context[ClientT = AsyncClient]:
         It replaces the previous checkpoint, and is deleted when the task has succeeded. Returns
         once Redis has stored the state. If the claim is lost, the run is stopped here, before it
         does anything twice.
+
+        If you combine checkpoints with steps, give the steps, waits and child tasks of each
+        iteration their own keys, such as `f"page {page}"`. Make calls that every run needs before
+        you read `state`.
 
         Raises:
             InvalidInput: A value is not valid.
@@ -690,6 +985,18 @@ class Context[ClientT = AsyncClient]:
         `result_ttl`). The child is cancelled with this task, and inherits its tenant and budgets.
         The call raises BudgetExceeded if a budget is used up. In a flow, the child joins the flow,
         which does not end before the child does.
+
+        The child does not inherit this task's queue, priority or headers, which you can pass as
+        options. It continues after this task has succeeded or failed.
+
+        Each call takes a round trip to Redis. If you pass the calls to `asyncio.gather`, up to 20
+        children share a round trip, and are still enqueued in order. Children are sent one by one
+        if they join a flow, use `after` or `on_full="shed"`, belong to another shard, or have more
+        than about 13 kB of arguments.
+
+        A child that another shard loses in a failover is spawned again. If it was spawned inside a
+        step or before a checkpoint, coordq checks this only until the end of the run that stores
+        the step or checkpoint.
 
         Args:
             task: The child's task name or function.
@@ -820,8 +1127,12 @@ class Context[ClientT = AsyncClient]:
         """Waits until tasks have ended, without holding a slot; returns their results, in order.
 
         Given a session, it waits until that is closed, and returns its turns without the notices.
+        If the budget has stopped a speaker, it raises BudgetExceeded.
 
         If tasks would wait for each other, one of them becomes a dead letter (`dependency-cycle`).
+
+        The result of a detached child, or of a task whose ID you only pass around, can expire
+        before this call asks for it. When the timeout passes, the tasks continue.
 
         Args:
             tasks: Up to 10,000 IDs or handles. A single ID or handle gives a single result instead
@@ -876,6 +1187,16 @@ class Context[ClientT = AsyncClient]:
 
         Each call needs its own approval, even with the same key.
 
+        To require two people, wait twice and compare `approval.by`. To ask the user a question,
+        pass it as the proposal, and read the answer from `approval.value`. `coordq show` lists the
+        answers that the task has read. `coordq doctor` says how many approvals are open, and how
+        old the oldest one is.
+
+        If a rejection or a timeout fails the task, `coordq retry` makes it ask again, with a new
+        request. An earlier rejection stands if that request times out, or loses a race against
+        another wait such as a sleep. If the handler has run further steps after the error, as a
+        saga does, the answer stays until you rewind the task.
+
         Args:
             key: The name of the approval; it is required.
             proposal: What the person is asked to approve: JSON or a model, up to 256 KiB. If a
@@ -916,7 +1237,14 @@ class Context[ClientT = AsyncClient]:
 
         Among signals that came before the wait, the task gets the oldest that it has not received.
         If a task spawns a child with the same task name, the child continues from the same position
-        in those signals.
+        in those signals, so it does not receive those that its parent has read.
+
+        To steer a running agent, send it a signal with a `ttl`, as in
+        `client.tasks.signal(f"steer.{task_id}", text, ttl=3600)`. Before each call of the model,
+        and outside any step, the agent calls `ctx.wait_signal(f"steer.{ctx.task_id}", timeout=0)`
+        and suppresses WaitExpired. Each check takes the oldest unread signal, and adds an entry to
+        the journal. The handler may run again from its start after a check, so keep all calls in
+        steps. A signal that arrives after the last check is not read.
 
         Raises:
             WaitExpired: The timeout has passed. The task is not retried for it.
@@ -958,6 +1286,63 @@ class Context[ClientT = AsyncClient]:
         The remaining waits are withdrawn: their approvals can no longer be answered, and any
         signals that Redis has stored for them are left for later waits. Tasks keep running.
 
+        If some events have happened before the call, the task that ended first wins, and otherwise
+        the oldest kept signal. With several approvals, an answer has to name its key or its
+        request, and a late answer raises Conflict. If several tasks wait for one signal, send it
+        with a `ttl`, so that it is kept even when it wakes another task.
+
+        Wait for a task that has lost later, or cancel it with `ctx.step("cancel",
+        ctx.client.tasks.cancel, child)`. In a flow, its failure counts like that of any child that
+        nobody waits for. Tasks that wait for each other fail with `dependency-cycle`, even if a
+        signal or the timeout could have ended the wait.
+
+        **Several waits at once.** `asyncio.gather`, a `TaskGroup` and `asyncio.as_completed` work
+        with all waits. The answers may come in any order, and the timeouts run at the same time.
+        The waits begin when the handler has nothing else to do, so running steps finish first. Up
+        to 100 waits for tasks and 100 other waits are open at a time, and further ones begin as
+        these end. `asyncio.wait` can race waits too, but its losers stay open until the task waits
+        again or ends, so a person may still answer an approval that no longer matters.
+
+        **Unsupported waits.** A handler's timers end with its run, so the following code could wait
+        forever. The task fails with `unsupported-wait` instead, and is not retried:
+
+        - `asyncio.timeout` or `asyncio.wait_for` around a wait, or `loop.call_later` with
+          `task.cancel`, `event.set` or the like. Use the `timeout` of the wait.
+        - A `timeout` of `asyncio.wait`, `as_completed` or a thread's future, or a race of a wait
+          against `asyncio.sleep`, even inside functions. Use `wait_first` with a `timeout`.
+        - A race of a wait against a step. Use `spawn`, and `wait_first` with `tasks`.
+        - A race of a wait in a thread against other threads. Use `wait_first`.
+        - A wait in the background, while the handler polls or works outside steps for two seconds.
+          Use `wait_first`.
+        - A wait in the background, while a loop of steps runs under an asyncio timeout. This fails
+          after 30 seconds. Steps count as a loop if a key repeats, or if there are 100 of them. Use
+          the `timeout` of the steps, and `total_timeout`.
+
+        **Steps beside a wait.** A wait cannot win against a step that is called inside another
+        function, since it begins only when that step has ended. If a handler runs one step after
+        another beside a wait, its run ends from time to time to check for an answer, and is
+        replayed at once. That happens every 2 seconds at most, less often for long replays and
+        parallel steps, and not while an asyncio timeout is running. To notice a kept signal after
+        each step, call `ctx.wait_first(signals=[...], timeout=0)`.
+
+        **Background work beside a wait.** Clients of websockets and MCP servers start an asyncio
+        task that reads their connection. Before any wait begins, each background task gets two
+        seconds to reach its next step, spawn or wait, which count against the task's `timeout`. One
+        that never calls `ctx` delays the first wait, and is ignored at later ones. So start a
+        connection or a heartbeat once, and not for each wait. Timers that libraries start with
+        `loop.call_later` delay nothing.
+
+        Background tasks keep running while the run stays in memory, for ten seconds at most. Their
+        reports of `progress` are dropped then, and a step or `emit` ends such a task until the next
+        replay. `coordq why` names the background work of a suspended task, and the worker logs a
+        warning when it first interrupts that work. Put work that has to finish into a step, and use
+        `sleep` for a delay in a branch.
+
+        Do not write a watchdog that sleeps and then cancels a wait, since coordq cannot tell it
+        from a heartbeat. One that fires within two seconds wins. One that fires while the run is in
+        memory cancels the wait, unless its answer has just come, but takes twice its time, because
+        every replay starts it from zero. A later one is interrupted, and the task keeps waiting.
+
         Args:
             signals: The signal names.
             approvals: The approval keys, or a mapping from each key to its proposal.
@@ -995,6 +1380,9 @@ class Context[ClientT = AsyncClient]:
     def sleep(self: Context[Client], seconds: Duration, *, key: str = "") -> None: ...
     def sleep(self, seconds: Duration, *, key: str = "") -> Any:
         """Waits for a time such as 30 or "2h", at most 366 days, without holding a slot.
+
+        For work that repeats forever, use a schedule. To poll an external job, start it in a step,
+        and raise `coordq.Snooze(60)` until it is done.
 
         Args:
             seconds: How long to sleep.
@@ -1051,12 +1439,27 @@ class Context[ClientT = AsyncClient]:
         that it has received. Its steps and its checkpoint are deleted, and its attempts count from
         1 again.
 
+        The task also keeps its unique key, its unread signals and the end of its total timeout.
+        Handles, parents and flows get the result of the last round. Each round has its own
+        approvals and idempotency keys, and its own keys for children and messages. The blob store
+        deletes the large values of earlier rounds after eight days. A new round goes to the back of
+        its queue, and counts as a start for limits.
+
+        Dependencies close without an error. To keep a sandbox for all rounds, pass its name on, and
+        delete it in `except (Exception, asyncio.CancelledError)` and before the last `return`.
+
+        Unfinished children are still cancelled with the task. To wait for one in the next round,
+        pass its ID in the arguments. A flow keeps all its tasks until it ends, so a long-lived task
+        in a flow should spawn with `detached=True`.
+
+        With a `FakeContext`, the task returns None, and `ctx.continued_with` has the new arguments.
+
         Args:
             args: All arguments of the next run, by name. The current ones are not carried over.
 
         Raises:
             InvalidArguments: The arguments do not match the handler, or would change the key of one
-                of its limits.
+                of its limits. Nothing is changed then.
             InvalidInput: It was called inside a step (`inside-step`).
             PayloadTooLarge: The arguments are too large.
         """
@@ -1178,7 +1581,19 @@ class Context[ClientT = AsyncClient]:
         Deduplication has no time limit for a task, and lasts a week for a listener. However, if a
         dead letter is requeued after five minutes, its listener publishes again, with the same IDs.
         In a batch, `ctx.tasks[n].publish` is deduplicated for that task, while `ctx.publish` is not
-        deduplicated.
+        deduplicated. Up to 100,000 messages of a handler are remembered.
+
+        A chain of messages that cause each other ends after 100 hops, and `ctx.message.hops` is the
+        count so far. If a listener enqueues a task, the messages of that task and its children
+        continue the count. Flows, the items of plans, and batches start a new count. The check is
+        made when a handler publishes, so its model call has already been paid for.
+
+        Agents that reply to each other on the same topic are stopped after 5 replies in a row,
+        because the messages multiply: three agents that always answer each other send 93 replies to
+        one message. Mailboxes, sessions, an agent that only answers its own messages, agents that
+        share one `group`, and a loop that changes its topic with each hop keep the limit of 100. If
+        such a loop multiplies its messages, pass a small `max_hops`. It replaces both limits, and
+        each handler that takes part has to pass it.
 
         Args:
             key: Publishes only the first message with this key, whatever its body and its position.
@@ -1240,8 +1655,17 @@ class Context[ClientT = AsyncClient]:
         cancelling its task withdraws the question.
 
         A task is suspended as in `wait_for`, and its replays get the stored answer. If an error
-        ends the attempt, the next one asks again. Inside a step or a plain listener, the call
-        waits in memory, and asks again whenever that step or listener runs again.
+        ends the attempt, the next one asks again.
+
+        The call waits in memory instead where a suspension could break the handler: in a plain
+        listener, inside a step, an asyncio timeout or a lock, in a task that a listener has
+        enqueued, and in a `def` task that has stored nothing yet. It then asks again whenever its
+        step, listener or task runs again, as after a crash, and still counts against the limits
+        that you have set.
+
+        Cancelling a task withdraws its open questions, and stops the listeners that work on them.
+        Messages from `publish` and `send` stay, and so do the questions of clean-up steps. After
+        `coordq retry`, a task asks again for each answer that it has not received.
 
         Keyword Args:
             key (str): Identifies the question in a replay. By default, its position among the

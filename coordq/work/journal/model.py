@@ -334,4 +334,4 @@ class StepRecord(JSONFields):
     changed_files: int = 0
     """How many written or deleted files of the task's workspace were stored with the step."""
     summary: StepSummary | None = None
-    """What a step of an agent has done. Other steps, and those stored by 0.4.0, have None."""
+    """What a step of an agent has done. It is None if the step has stored no summary."""

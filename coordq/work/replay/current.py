@@ -55,6 +55,17 @@ def current_context() -> Context[Any]:
     The exception is a plain `threading.Thread` in a worker that serves tenants. Await the methods
     of the context if the handler is async. In its threads, steps, spawns, waits and `emit` block.
 
+    A `threading.Thread` belongs to the task that has started it, so do not let it serve other
+    tasks. A `ThreadPoolExecutor` can be shared, because each call belongs to the task that has
+    submitted it. In a test, this returns the `FakeContext` with which you have called the task.
+
+    Declare a parameter `ctx` anyway if the task often waits for a moment, because only then can its
+    run stay in memory.
+
+    Frameworks often wrap the errors of their tools in their own. An error that coordq never
+    retries, such as BudgetExceeded, is still recognized inside an exception group and behind
+    `raise ... from`.
+
     Raises:
         Refused: No handler is running here (`no-durable-context`).
     """

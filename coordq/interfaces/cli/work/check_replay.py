@@ -75,7 +75,16 @@ def check_replay_command(
     Messages, output and enqueued tasks are dropped, and other writes are rejected.
 
     All other code outside steps does run, with its dependencies and middleware, as in any replay.
-    If that code sends mail or writes to your database, it does so here too.
+    As on a worker, the replay stops before it repeats an HTTP write, a mail or an SQL insert that
+    it can see. Other effects, such as commands and model calls, happen here too.
+
+    The report lists the tasks that would be held, including those that would repeat an effect, and
+    those that wait for something which the new code no longer asks for, such as a renamed signal.
+    The check does not look for files that a new machine would lack. Give it the settings that your
+    workers have, since they can change a handler's path too.
+
+    Check a rollback in the same way. Tasks that have taken the new path of a `ctx.patched` do not
+    match the release before it, so they need a worker of the newer release until they have ended.
     """
     from coordq.work.worker.child.containment.process_exit import exit_now
     from coordq.work.worker.child.startup.loader import load

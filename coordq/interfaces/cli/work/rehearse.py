@@ -61,6 +61,9 @@ def rehearse_command(
     stops there, unless --approve or --signal has the answer.
 
     The exit code is 1 if there is a fault or the rehearsal did not finish, and otherwise 0.
+
+    The task's own output goes to stderr. The reference of `coordq.testing.rehearse` lists what a
+    rehearsal sees, and what it misses.
     """
     arguments, options = read_arguments(pairs, args, {})
     answers = _TerminalAnswers(

@@ -32,13 +32,38 @@ class Chunk(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutputItem(JSONFields):
-    """An item of `client.tasks.stream` or `job.stream`."""
+    """An item of `client.tasks.stream` or `job.stream`.
+
+    A completed step sends its chunks once. Readers get a drop when a step runs again, and when it
+    has used up its attempts. This function applies the drops:
+
+        def current_chunks(items):
+            kept = []
+            for item in items:
+                if item.kind == "chunk":
+                    kept.append(item)
+                elif item.kind == "drop":
+                    source = (item.task_id, item.step)
+                    kept = [
+                        one for one in kept
+                        if (one.task_id, one.step) != source or one.index < item.index
+                    ]
+            return [one.chunk for one in kept]
+    """
 
     kind: Literal["chunk", "drop", "end", "start", "message", "approval"]
     """The item type: an emitted value ("chunk"), a retraction ("drop") or the outcome ("end").
 
     After a "drop", discard the chunks of the same task and step from `index` onward. Only a
-    job's stream has the kinds "start", "message" and "approval".
+    job's stream has the kinds "start", "message" and "approval":
+
+    - "start": The task `task_id`, named `name`, has begun its first run. The job's first task has
+      no such item.
+    - "message": `agent` has sent `message`, which is a message, question, reply or turn of a
+      session. A reply has the `kind` "reply", "reply-part" or "reply-error", and its question's ID
+      as `correlation_id`.
+    - "approval": The task asks for the approval `key`. `job.approvals()` has the proposal while the
+      request is open.
     """
     cursor: str
     """The value to pass as `after` to resume the stream after this item."""

@@ -33,6 +33,23 @@ class ResumePreview(JSONFields):
 
     The new code still receives each outcome in the journal that it asks for. Outcomes that it does
     not ask for are skipped.
+
+    While a task is held, its parent continues waiting, and its clean-up steps do not run. The
+    worker logs a warning, and `Task.held` is true. If its total timeout or a cancellation ends the
+    task, a later retry still gets the rejections and signals that came for its other open waits. It
+    asks again for those approvals that were granted.
+
+    Errors that are raised outside steps are often temporary, so they have their own rules:
+
+    - If such an error led to calls in an `except` or `finally` block, a replay does not have to
+      repeat those calls.
+    - If the error first occurs during a replay, and the block starts a step, the task is held. It
+      is tried again after delays that double from one second to an hour.
+    - A task that is already held is tried again in the same way if such an error or its `timeout`
+      ends its replay.
+    - In all other cases the error uses an attempt as usual, even if new code caused it.
+
+    A crash counts as usual even for a held task, so that it cannot kill worker after worker.
     """
 
     id: str

@@ -31,7 +31,55 @@ _TOGETHER_MS: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class RewindPreview(JSONFields):
-    """What a retry from a step would do. `str()` returns a readable summary."""
+    """What a retry from a step would do. `str()` returns a readable summary.
+
+    Such a retry is a *rewind*. It drops the chosen step and everything after it, in the order in
+    which `coordq show` lists the steps. A parallel step that began before the chosen one ended is
+    kept if it has succeeded, unless the files of a workspace have changed in between. When one tool
+    of an agent's turn fails, a sync tool beside it finishes and keeps its result. An async tool
+    that the framework interrupts is listed as cancelled, and runs again. After
+    `ctx.continue_as_new`, only the steps since that call are left.
+
+    **What happens to the rest.**
+
+    - Dropped steps run with all their attempts, and with a new `ctx.idempotency_key`. Readers of
+      the stream get a drop for each.
+    - Approvals are asked again, and an answer that names the old request is rejected.
+    - A wait for a signal waits for the next one. The task never gets a signal twice, and the
+      preview shows the dropped messages of a chat.
+    - Children are spawned again, with new IDs. Unfinished ones are cancelled first, at any depth,
+      even if they are detached. The rewind waits up to 10 seconds for them to stop. If a child with
+      a unique key is still running then, the rewind is rejected, and you can try again later.
+    - Messages and tasks from the dropped part are sent again, unless they have a `key` or an `id`.
+    - A checkpoint is dropped, so `ctx.state` is None, and the handler replays its earlier steps. A
+      task that has succeeded has no checkpoint any more, so put work into steps if a rewind must
+      not repeat it.
+    - Spending still counts. Pass `budget` to raise the cap.
+
+    A retry without a step keeps every failure that the handler has acted on. It warns of that, and
+    so does `coordq why`.
+
+    **Held tasks.** Choose a step before the first difference, or the task is held again. Its open
+    waits are withdrawn, together with their answers. The preview names each dropped answer,
+    including the one that has woken the task. Send such a signal again afterwards, or resume the
+    task instead, which keeps it. If a worker is trying the task, the rewind waits for up to 10
+    seconds. A task whose clean-up is held cannot be rewound until it has ended.
+
+    **When a rewind is rejected.** The task must be held or have ended, and must still be stored. A
+    rewind also raises Conflict if other work may have used the task's outcome:
+
+    - Its parent, or another task, has received its result or handled its failure. Rewind that task
+      instead.
+    - Such a task is running, and could read the outcome at any moment.
+    - Such a task has continued as new since, so its journal no longer tells what it has received.
+    - It has succeeded, and a task depends on it, or it belongs to an item of a plan.
+    - It is a node of a flow, and either it or the flow has succeeded, or a node has started because
+      of its failure.
+
+    A failure that only made others fail does not count. A failed flow continues when you rewind its
+    node. If a parent failed because of its child, rewind the child, and then retry the parent.
+    coordq cannot know whether a client, or a task that has since been deleted, has used the result.
+    """
 
     id: str
     version: int

@@ -23,7 +23,40 @@ ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 
 
 class StepCaller[ClientT]:
-    """The type of `ctx.step`. Call it to run a step, or call `options` first."""
+    """The type of `ctx.step`. Call it to run a step, or call `options` first.
+
+    A step is identified by its key, and by how often that key has occurred in the run. So a loop
+    can use one key for all its iterations, as long as their order is the same in each run. The
+    position in the source does not matter, and you can move calls into other functions and files. A
+    step may contain other steps and may spawn a child, but it cannot wait. A step can call a task
+    function too, but the options of its decorator then do not apply.
+
+    A retry of a step is like a wait: running steps finish, and no step in an `except` or `finally`
+    block starts. The step is retried in memory, without a replay, if it runs alone and is a
+    module-level function whose arguments are only strings, numbers or `ctx`. Any other argument may
+    have been consumed by the failed attempt, so the handler is replayed to create it again.
+
+    Every run gets a copy of the last attempt's error. Neither an outer step nor the task is retried
+    for that error, or for an error that it has caused. In a thread that a sync handler has started,
+    put whatever can fail into steps. Otherwise, if a clean-up is interrupted and the error does not
+    recur, that thread runs the rest of its `try` block before the task fails.
+
+    `asyncio.gather`, `TaskGroup`, `as_completed`, `asyncio.wait` and `asyncio.timeout` work around
+    steps, but the journal does not see the following. If the handler makes other calls because of
+    them in a replay, its task is held.
+
+    - `asyncio.wait(timeout=)` or `as_completed(timeout=)` around steps, or a race of a step against
+      `asyncio.sleep`. Use `ctx.step.options(timeout=)`.
+    - An `asyncio.timeout` that fires between two steps, as around a loop that polls. Use a deadline
+      that a step has returned, and read the clock in a step.
+    - A background step that is still running at a checkpoint. Await it before the checkpoint.
+    - The order of a set, such as the `done` of `asyncio.wait`. Loop over your own list.
+    - The order of `as_completed` over coroutines that share a semaphore. Wrap each coroutine in
+      `asyncio.create_task`.
+    - Which of several threads ends first. Use `pool.map`, or put the whole race into one step.
+    - The order of branches that spend more than a minute between their steps. Put the slow work
+      into a step.
+    """
 
     __slots__ = ("_options", "_run_step")
 
@@ -95,6 +128,50 @@ class StepCaller[ClientT]:
         The four retry options default to the task's settings. The task is not retried for an
         option that is not valid.
 
+        **Timeouts.** A wait for a free thread does not count towards `timeout`. Prefer this option
+        to `asyncio.timeout` around a step. Both replay correctly, but each replay has to wait for
+        an expired `asyncio.timeout` again.
+
+        **Quotas.** The `cost` is reserved before the call, and a replayed step takes nothing. If an
+        attempt reports nothing with `ctx.spend`, for example because its worker was killed, the
+        estimate stays spent. A quota for less than a day is a token bucket, so "90000/min" adds
+        1,500 tokens each second. A call that spends more than its estimate can leave a debt, which
+        delays the next calls. Longer quotas reset with each period, counted in UTC. A step whose
+        cost is above the whole quota raises InvalidInput (`invalid-limit`), and is not retried.
+
+        **While a step waits for a limit.** Steps are served in the order in which they have asked,
+        and the priority of their task gives them the same head start as in a queue. A small call
+        does not take the tokens that an earlier, large call is waiting for.
+        `coordq queue limit list` counts steps together with tasks.
+
+        If a wait takes more than two seconds and the handler has nothing else to do, the task
+        becomes `scheduled` and leaves its worker. It keeps its place, and is replayed when its turn
+        comes. An approval or a signal in a parallel branch can be answered meanwhile, and that
+        branch continues when the step has ended. The task stays `running` inside another step,
+        under a timer of your own, and while hundreds of parallel steps take their turns. Its worker
+        then uses the slot for other tasks. The steps of `durable_models` wait in that way too, for
+        up to ten minutes.
+
+        **Several limits.** A step takes from all of its limits at once, or from none. Write keys
+        with an f-string, such as `f"customer:{ctx.tenant}"`, and set the general limit `customer`
+        too. If only some customers have a quota, set `customer` to `unlimited=True`. A customer
+        whose quota is used up does not hold up the others. Steps cannot use limits that are
+        `ordered` or have an `on_conflict`.
+
+        A step keeps its permits while a step inside it waits, so nest limits in the same order
+        everywhere. If inner steps wait for each other's permits, the last one to ask raises
+        InvalidInput (`invalid-limit`). One step at a time uses the concurrency permit of its task,
+        or of a step around it, and steps first use up the `cost` that their task has reserved. The
+        start of the task and each attempt of a step count against a rate separately.
+
+        **HTTP 429.** `coordq.RateLimited` pauses the step's first limit, or the one in its `key`.
+        If the paused limit is a token bucket, the estimate stays spent, which brings the bucket
+        closer to the provider's own count. It is refunded to other quotas.
+
+        **When a worker dies.** The permits of its steps are free at most five seconds after its
+        tasks were reclaimed. Those of a listener take up to 35 seconds. Their estimates stay spent,
+        since the provider may have counted those calls.
+
         Args:
             max_attempts: How often the function is called before the handler gets its error. The
                 attempts count for this step alone.
@@ -107,7 +184,7 @@ class StepCaller[ClientT]:
                 interrupted, so the function should check `ctx.cancelled`.
             cleanup: Whether the step cleans up. Cancelling the task does not interrupt such a step,
                 and it may start after a cancellation, or when a budget is used up. Use it in
-                `finally` blocks.
+                `finally` blocks. See `client.tasks.cancel` for the rules of clean-up steps.
             limits: Up to 8 limits, such as `["openai"]` or `[f"account:{account}"]`. Each attempt
                 waits until all of them have capacity. The wait counts only towards the task's total
                 timeout. An attempt uses one start of a rate limit, one permit of a concurrency

@@ -55,9 +55,9 @@ class Winner:
 
     kind: Literal["signal", "approval", "task", "timeout"]
     name: str = ""
-    """The name of the signal, the key of the approval, or the id of the task."""
+    """The name of the signal, the key of the approval, the id of the task, or "" for a timeout."""
     value: Any = None
-    """The value of the signal, the `Approval`, or the result of the task."""
+    """The value of the signal, the `Approval`, the result of the task, or None for a timeout."""
 
 
 class WaitCall(DurableCall):
