@@ -35,6 +35,11 @@ def check_replay(
     messages, output and enqueued tasks are dropped. A changed proposal in `wait_approval` does not
     count as a mismatch.
 
+    The replay ends at the point that the task had reached, and for an ended task its whole path is
+    checked. Save a journal with `coordq task journal ID` or
+    `client.tasks.journal(task_id).save(path)`. Secret arguments are masked, so if the replay
+    depends on a secret, run a task with a made-up secret, and save it with `--show-secrets`.
+
     Args:
         journal: What `client.tasks.journal` has returned, or the path of its file.
         agents: The agents, one of which must define the task.
