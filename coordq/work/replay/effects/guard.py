@@ -3,6 +3,8 @@
 A first run has no watchers, so the journal does not list its effects. Instead, an effect is a
 repeat if the journal shows that an earlier run has got past the caller. The caller's *position* is
 the number of the last entry that the handler has received.
+
+Commands are left to the rehearsal, because most of them are safe to repeat.
 """
 
 from __future__ import annotations

@@ -8,6 +8,12 @@ secret, and tasks may share the folder.
 A replay checks twice. At its first call, the files that Python code has written must exist. The
 versions are compared later, when it has replayed the last step that has changed a file, because the
 handler's own set-up may write the files again until then.
+
+A digest alone cannot tell another task's change from another machine's copy, so the folder also
+gets a random ID, in the extended attribute `user.coordq.disk`.
+
+The hook is installed when a process runs its first step. It also rejects a `chdir` into a workspace
+before it happens, since a later check could not tell which task had made it.
 """
 
 from __future__ import annotations
