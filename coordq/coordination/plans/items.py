@@ -156,6 +156,34 @@ class PlanItem(StateHandle):
         hold a dependent, as its task or as the agent that has claimed it, that dependent and the
         items between the two are repeated too.
 
+        A parallel review is also repeated, if a later item comes after both reviews. Other
+        dependents are not repeated. A claimant must open the plan with the `me` under which it has
+        claimed, and edit before it finishes.
+
+        If the reopened item's task has not ended yet, that task finishes first and its outcome is
+        ignored, so a task can reopen its own item. Two agents that reopen the same task cause one
+        new task.
+
+        Unless an edit reopens the item, a started item rejects the changes that its task would
+        ignore:
+
+        - A queued, running or blocked item rejects changes to `task`, `args`, `options`,
+          `assignee`, `role`, `capabilities` and `status`, and additions to `after`. A queued item
+          also rejects changes to `priority`.
+        - An item that is done rejects changes to `task`, `args` and `options`, and additions to
+          `after`.
+        - A failed or cancelled item accepts all changes. The next start uses them, whereas `coordq
+          retry` repeats the old task.
+        - For a claimed item, only `task`, `args` and `options` are fixed. While an agent holds the
+          claim, the status cannot change, except that this agent, or an agent that sends work back,
+          can reopen the item.
+
+        A replica that has not yet heard of a start cannot raise the error. Its edit is recorded as
+        a conflict of the kind `late-edit` instead. To apply it, reopen the item.
+
+        You can give an item that has ended any other status, for example `done` to continue after a
+        failure. The item then has no `task_id`, and so no result for its dependents to read.
+
         Args:
             **values: None restores the default of an attribute. `description` replaces the whole
                 text. If two agents replace it concurrently, only one wins, so use `text` for edits

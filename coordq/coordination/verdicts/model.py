@@ -68,7 +68,7 @@ class Quorum:
     group: str = "default"
     """The name of the list of judges."""
     timeout: float = 600
-    """Seconds to wait for a decision before the task fails with NoAgreement."""
+    """Seconds to wait for a decision before the task fails with NoAgreement. Defaults to 600."""
     view_timeout: float = 30
     """With agree="judge", the seconds allowed to produce and judge the first answer.
 
@@ -78,7 +78,10 @@ class Quorum:
     that arrives within this time after the decision counts as late rather than missed.
     """
     grace: float = 0
-    """Seconds to wait for the remaining judges after a decision, to include their dissent."""
+    """Seconds to wait for the remaining judges after a decision, to include their dissent.
+
+    By default, the verdict does not wait.
+    """
 
     if TYPE_CHECKING:  # The constructor accepts any duration, but the fields store seconds.
 

@@ -87,6 +87,12 @@ class SemanticRouter:
     A decision does not depend on the order in which routes were added or removed. Concurrent
     calls may call the embedder concurrently.
 
+    A router needs no Redis. The default threshold is 0.2 for "lexical" and 0.26 for "semantic".
+    Among many routes, some route is similar to almost any text, so with more than 25 routes it
+    rises, up to 0.36 and 0.41. If your routes have many phrases, and a wrong route costs more than
+    the fallback, begin with 0.5 for "semantic". A single route can have its own threshold, as in
+    `{"texts": [...], "threshold": 0.8}`.
+
     Args:
         routes: Example texts by the name of their route; see `update`.
         embedder: "semantic" or the name of a fastembed model (with coordq[semantic]), "lexical"

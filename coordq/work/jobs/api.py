@@ -101,6 +101,25 @@ class AsyncJob:
         The last item is an "end" with the state of the first task or flow. It comes when all tasks
         have ended and all messages are handled. A message delays it by 10 minutes at most.
 
+        Only the latest 100 messages on each shard delay the end, so a message that nobody reads
+        cannot keep the stream open. Give a listener that may take longer than 10 minutes
+        `durable=True`.
+
+        Every reader gets the same order, and the cursor stays short however many tasks the job has.
+        Items of different shards are ordered by the clocks of their Redis servers. If these differ
+        by more than a network round trip, an effect can appear before its cause. A message to a
+        topic without subscribers is not in the stream.
+
+        A job keeps a copy of the latest 32 MiB of its items on each shard, whatever the
+        `result_ttl` of its tasks. The copy is deleted when the first task has expired and the job
+        has been quiet for a day, or in any case after 30 quiet days. That day shrinks to ten
+        minutes on a shard whose jobs store more than 128 MiB a day, and a nearly full Redis deletes
+        copies at once.
+
+        The first task's own chunks are not copied, so its `result_ttl` must cover the time for
+        which you want to read the stream. A reader also gets `output-lost` if a failover loses
+        other items than those of the first task.
+
         Args:
             after: The `cursor` of the last item already received. By default, reading starts at the
                 beginning.

@@ -239,7 +239,7 @@ def test_the_examples_of_the_guide_run(
     persistent_url: str, store_url: str | None, namespace: str
 ) -> None:
     """In their order, as a reader would paste them."""
-    guide = read_page("coordination/consensus")
+    guide = read_page("teams/consensus")
     code = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
     with coordq.connect(persistent_url, namespace=namespace, consensus=store_url) as client:
         exec(code, {"client": client})  # noqa: S102 - our own page

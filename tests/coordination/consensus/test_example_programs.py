@@ -130,16 +130,20 @@ def test_a_snapshot_keeps_the_log_short(persistent_url: str, namespace: str) -> 
         assert Bank(client.consensus).catch_up() == {"ann": 30, "bob": 165, "eve": 105}
 
 
-def test_the_regions_print_what_their_guide_shows(
+def test_the_regions_sell_five_seats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A second run sells nothing more."""
     monkeypatch.setenv("COORDQ_URL", f"embedded://{tmp_path}")
-    guide = (DOCS / "teams/consensus.md").read_text()
+    expected = [
+        "eu sells to ['ann', 'bob']",
+        "us sells to ['cy', 'dan', 'eve']",
+        "shares: {'eu': 2, 'us': 3}",
+    ]
 
     for _ in range(2):
         runpy.run_path(str(PROGRAMS / "regions.py"), run_name="__main__")
-        assert f"```text\n{capsys.readouterr().out}```" in guide
+        assert capsys.readouterr().out.splitlines() == expected
 
 
 def test_racing_regions_sell_each_seat_once(persistent_url: str, namespace: str) -> None:

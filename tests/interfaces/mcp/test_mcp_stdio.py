@@ -19,7 +19,7 @@ import pytest
 import coordq
 from coordq import Client
 from tests.interfaces.mcp.support import command, over_stdio
-from tests.pages import read_example, read_page
+from tests.pages import DOCS
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
@@ -258,17 +258,20 @@ async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url:
         assert "?" in (await call("plan_edit", plan="p", start=r'["\ud800"]'))["not_started"]
 
 
-def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:
+def test_the_example_of_the_guide_works_through_its_plan(url: str) -> None:
     """The guide's program is the first thing that a user tries."""
-    program = read_example("agents/mcp", "mcp_client.py")
-    (output,) = re.findall(r"```text\n(.*?)```", read_page("agents/mcp"), re.DOTALL)
+    program = DOCS / "examples/agents/mcp_client.py"
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"COORDQ_URL": url, "PATH": path}
 
-    assert (
-        subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
-        == output
-    )
+    output = subprocess.check_output([sys.executable, program], env=environment, text=True)
+
+    assert output.splitlines() == [
+        "working on: Add the endpoint",
+        "working on: Describe the endpoint",
+        "{'done': 2}",
+        "The endpoint for refunds needs an idempotency key.",
+    ]
 
 
 @pytest.mark.long

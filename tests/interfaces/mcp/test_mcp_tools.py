@@ -52,7 +52,7 @@ async def test_the_tools_are_those_of_the_guide_and_none_approves(
         reading = await viewer.names()
         assert "plans" in await viewer("plan_show")
 
-    assert [one.name for one in tools] == re.findall(r"(?m)^\| `(\w+)`", read_page("agents/mcp"))
+    assert [one.name for one in tools] == re.findall(r"(?m)^\| `(\w+)`", read_page("teams/mcp"))
     assert not [one for one in tools if re.search("approv|reject|signal", one.name)]
     assert reading == [
         one.name for one in tools if one.annotations and one.annotations.read_only_hint

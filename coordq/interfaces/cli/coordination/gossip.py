@@ -79,7 +79,16 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
     This rewrites COORDQ_GOSSIP_KEY_FILE three times, and each time waits until all members have
     read it. Copy the file to machines that do not share it. An interrupted rotation is safe, and
     this command continues it.
-    """
+
+    \f
+    The file first has `OLD next:NEW`, so members send with the old key and accept both. Then it has
+    `NEW previous:OLD`, so they send with the new key. In the end it has only `NEW`. Copy the file
+    after each of these steps. Keys are never sent by gossip, where somebody who has stolen the old
+    key could read the new one.
+
+    If the command times out, it names the members that are behind. To shut out a member that will
+    not follow, write the three steps into the file yourself.
+    """  # noqa: D301 - click's markers
     from coordq.coordination.gossip.key_rotation import rotate_key
 
     own = _join(cli, seeds)

@@ -105,7 +105,15 @@ def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
     Unlike a worker, a judge needs only the Redis user that `coordq acl judge` prints. Run one
     process for each key, and keep the --journal file, which records its votes. Without that file
     the judge may contradict what it has signed.
-    """
+
+    \f
+    A judge's Redis user can write only to its own stream. But Redis has no quotas for users, so a
+    hostile judge can still use up the server's memory or connections. Remove such a user with `ACL
+    DELUSER`.
+
+    `coordq agent list` shows a judge with the role `judge`, unless an agent of that name is
+    registered already, or its Redis user was created by `coordq acl judge`.
+    """  # noqa: D301 - click's markers
     _run_judges(cli, [Path(key)], **options)
 
 

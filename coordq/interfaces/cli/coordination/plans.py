@@ -148,6 +148,9 @@ def plan_wait(cli: GlobalOptions, *, name: str, after: str | None, timeout: floa
     """Wait until an item ends, fails, is blocked or loses its agent.
 
     This prints a line for each event, and then a line with the cursor for the next call.
+
+    Without --after, only later events count. A review that has sent work back also ends with
+    `done`, but its item is `todo` again.
     """
     news = cli.client.plans.wait(name, after=after, timeout=timeout)
     cli.print(news, *map(views.event_line, news.events), f"cursor {news.cursor}")

@@ -47,7 +47,65 @@ def mcp_command(
 
     Without --http, the client starts this command and talks to it through stdin and stdout.
     Requires `pip install 'coordq[mcp]'`.
-    """
+
+    \f
+    ### Names of agents
+
+    While an agent is online, a second client that asks for its name gets the error `name-in-use`.
+    Over stdio, the name is free as soon as the first client exits. If that client was killed on
+    another machine, it takes 30 seconds. `agent_register` answers with the project, so you can
+    check that agents share it.
+
+    Over HTTP, a token from a file owns its name. The server cannot tell apart clients that share a
+    token. It rejects a second registration within ten minutes of the agent's last activity, unless
+    the client passes `resume=true`. Status 401 means a wrong token, and 421 a host name that
+    --allow-host does not list. The log names the caller of each tool.
+
+    If several agents share a connection, claiming a task, editing a plan, waiting, messages and
+    memory need the argument `agent`. Calls with a claim's token need no name, and neither do calls
+    such as `task_enqueue` or `plan_show` without `wait`. An answer has `unread_messages` only if
+    the call had a name or a token.
+
+    ### Claims
+
+    `task_claim` with a `plan` takes the most urgent item that is ready and matches the agent, and
+    first those that are assigned to it. To claim another agent's item, change its `assignee`. A
+    claim includes the results of the items that it had to wait for, and the error of the previous
+    attempt. Items that carry a `task` are meant for workers, and cannot be claimed. The argument
+    `start` of `plan_edit` enqueues them.
+
+    Without a `plan`, an agent that has registered no role, capabilities or tasks gets any task of
+    its queues that your workers do not declare. With --allow-claim it can take those too, but the
+    handler's own checks and approvals then do not run. A task that a worker has begun always stays
+    with the workers.
+
+    `task_fail` with `release=true` gives an item up without using an attempt, and takes a `note`
+    for the next agent. To repeat an item that has ended, set its `status` to `todo` with
+    `plan_edit`, and give a `reason`. A reviewer instead calls `task_finish` with `reject`, and the
+    reason as its `result`.
+
+    `agent_register` and `task_claim` list the claims that the agent still holds as `unfinished`,
+    with their tokens. Over stdio, the server renews these claims from then on, so an agent that is
+    restarted after a crash can continue. The agent keeps its role, capabilities and tasks unless it
+    registers others. If a restart of the server has released an item, `task_finish` says how to
+    claim it again.
+
+    ### Waits and messages
+
+    `plan_show` lists the blockers of each item under `waits_for`. With `wait`, pass the `cursor` of
+    the previous answer, so that no event is missed. That answer also has the results and blockers
+    of the items concerned. The wait frees items whose lease has expired, even with --read-only.
+
+    A new message ends one waiting call of `task_claim`, `task_result` or `plan_show`. Several
+    broadcasts may count as one in `unread_messages`. Messages say when they were sent, and
+    `message_send` says if the receiver is offline. A client's next call acknowledges the messages
+    that `message_read` has returned. If the client exits first, the next client that registers
+    under that name gets them again.
+
+    A tool result has at most 50,000 bytes, since clients reject much larger ones. `message_read`
+    leaves the messages that do not fit for the next call, and returns a very long one in parts.
+    Other results are truncated, and say how to read the rest.
+    """  # noqa: D301 - click's markers
     http = options.pop("http")
     source = click.get_current_context().get_parameter_source
     of_other_transport = ("me",) if http else tuple(options)

@@ -32,6 +32,8 @@ def erase_tenant_command(
     """Cancel a tenant's work, and delete all its data.
 
     Repeat the command if it is interrupted. The exit code is 1 if some data is left.
+
+    See `client.tenants.erase` for what is deleted and what the command needs.
     """
     erase = partial(cli.client.tenants.erase, name, timeout=timeout)
     _erase(cli, f"tenant {name}", erase, dry_run=dry_run, yes=yes)

@@ -54,8 +54,8 @@ def test_leader_shows_the_winner_in_a_group(
 
 def test_the_commands_of_the_guide_exist() -> None:
     """They are only parsed, because most of them name machines."""
-    guides = read_page("coordination/consensus") + read_page("coordination/etcd")
-    lines = re.findall(r"^coordq consensus ([^#\n]+)", guides, re.MULTILINE)
+    guide = read_page("teams/consensus")
+    lines = re.findall(r"^coordq consensus ([^#\n]+)", guide, re.MULTILINE)
 
     assert len(lines) > 5
     for line in lines:

@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="it finds its processes in /proc"),
 ]
 
-GUIDE = "agents/coding-teams"
+GUIDE = "teams/mcp"
 INSTRUCTIONS = read_example(GUIDE, "AGENTS.md")
 WAIT_S = int(re.findall(r"wait=(\d+)", INSTRUCTIONS)[0])
 EQUAL_CALLS = 8

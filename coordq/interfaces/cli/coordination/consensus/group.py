@@ -49,7 +49,36 @@ def status_command(cli: GlobalOptions, *, timeout: float) -> None:
     """Show whether the store has a majority.
 
     Failed voters are listed with advice. The exit code is 4 without a majority.
-    """
+
+    \f
+    ### When etcd is full
+
+    If etcd is full, take the revision from the output of `etcdctl endpoint status
+    --write-out=json`. Then run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl
+    alarm disarm`.
+
+    etcd keeps every old version of a key, and a leader rewrites its key several times in each
+    lease. coordq never compacts etcd itself, since other programs may need that history. `coordq
+    doctor` reports an etcd that has never compacted a long history or uses half of its quota, and
+    so do the alerts `CoordqEtcdNotCompacted` and `CoordqEtcdNearlyFull`.
+
+    ### Versions of etcd
+
+    coordq rejects versions of etcd before 3.4, and also 3.5.0 to 3.5.2, which can lose committed
+    writes. Versions before 3.4.42, 3.5.28 and 3.6.9 can serve stale reads after a member was
+    paused, although coordq works around this. Without pre-vote, a member that returns from a
+    partition forces an election.
+
+    ### Redis and etcd
+
+    Redis records the address of etcd at the first write, and `coordq fleet lease-mode` removes that
+    record. After that command, or after Redis is emptied, Redis accepts other leaders until etcd's
+    leader reaches it.
+
+    The side of a partition without a majority becomes read-only only after some seconds, and only
+    if it has a worker or supervisor. Tasks that it accepted until then can be lost, and messages
+    are not stopped.
+    """  # noqa: D301 - click's markers
     status = _open_store(cli, timeout).status(timeout=timeout)
     _print_status(cli, status)
     if not status.has_majority:
@@ -64,6 +93,10 @@ def add_command(cli: GlobalOptions, *, address: str, timeout: float) -> None:
 
     ADDRESS is the client address of the new etcd member, as HOST:PORT. This prints the command
     that starts the member, and waits for it. If this command is interrupted, run it again.
+
+    The member's peer URL uses the port after its client port, unless you write the address as
+    `HOST:2379=https://PEER:2380`. To use an address again, remove its member, delete its data
+    directory, and add it.
     """
     store = _open_store(cli, timeout)
     store.add_voter(address, timeout=timeout)

@@ -153,7 +153,7 @@ def bus_tail(
     consumers still get all messages, unless --group names their group.
 
     With @AGENT, print copies of the messages from and to that agent, beginning with the last ten.
-    Nothing is removed from the agent's mailbox.
+    Nothing is removed from the agent's mailbox, unless you pass --group @AGENT.
     """
     if not patterns and group is None:
         raise click.UsageError("Give topics, such as 'orders.*', or a --group.")
