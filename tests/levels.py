@@ -3,6 +3,21 @@
 A test is `quick` unless it, its parameters or its module are marked `integration` or `long`, or it
 uses one of `INTEGRATION_FIXTURES`. The marker `quick` exempts a test from the level of its module
 and its fixtures. docs/internals/developing.md says what belongs to which level.
+
+To mark a whole file, set `pytestmark`. The quick run does not import a file that has no quick test,
+and has only the dependency group `test`, so import optional packages inside the test with
+`pytest.importorskip`. Tests that depend on the order of their file must have the same level.
+
+The quick tests are meant to run most lines of the package, and `./scripts/coverage` shows those
+that they miss. More cases of code that they already run belong to the integration level, unless
+each takes only a few milliseconds. Each guarantee needs a test through the public API, which is
+quick unless it needs etcd, a model or an SDK.
+
+`.ci/run` has to end within 60 minutes on two processors, which is why costly tests are long. These
+stay in the integration level whatever they cost: the main tests of crashes, shutdowns, forks and
+security, the examples of the README and the tutorial, all console sessions, the accessibility check
+of the dashboard, and at least one test of each feature. `forms.py` gives a test a short and a long
+form.
 """
 
 from __future__ import annotations

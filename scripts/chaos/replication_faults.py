@@ -2,6 +2,20 @@
 
 Each fault is a generator, because other faults go on while it waits for the servers. It runs up to
 its first `yield` when it is injected, and continues when its time is over.
+
+With `--engine sentinel` or `--engine cluster`, each primary has two replicas, and `--failovers 30`
+adds thirty failovers to the other faults. Each waits until all servers have recovered from the
+previous one, and the load continues until the last has ended. The report counts the promotions that
+the servers have logged. Pass `--lease 4`, as the soaks do, because a worker may need a second or
+two to find the new primary.
+
+Unless durability is off, a failover may lose nothing, including the events that the checker has
+read. The schedule leaves out two cases that the default durability does not survive:
+
+- Replicas lag or are cut off for at most two seconds before their primary dies, because calls stop
+  waiting for them later.
+- The next fault of Redis comes at least two seconds after the servers have recovered. A replica
+  that has just had a full copy needs that long to count as keeping up.
 """
 
 from __future__ import annotations

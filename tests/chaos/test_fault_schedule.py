@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+import chaos
 from chaos.fault_schedule import KINDS, LONG_PAUSE, UNCONFIRMED_MAX_S, FaultKind, Targets, schedule
 from chaos.settings import ChaosSettings
 from coordq.errors import InvalidOption
-from tests.pages import read_page
 
 pytestmark = pytest.mark.integration
 
@@ -78,8 +78,8 @@ def test_replicas_are_not_cut_off_for_longer_than_calls_wait_for_them() -> None:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: str(kind.name))
 def test_every_kind_is_documented(kind: FaultKind) -> None:
-    """The README explains the short names."""
-    assert f"`{kind.name}`" in read_page("internals/chaos")
+    """The header of the package explains the short names."""
+    assert f"`{kind.name}`" in str(chaos.__doc__)
     assert kind.effect
 
 

@@ -6,6 +6,7 @@ Run it for each release:
 
 A recording is a zip file with the ids of the work, its blobs, and the commands that rebuild the
 data in Redis. Unlike a dump, commands can be loaded into any version of Redis or Valkey.
+Recordings stay for good, since every later release has to finish their work.
 """
 
 from __future__ import annotations

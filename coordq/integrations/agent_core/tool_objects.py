@@ -130,7 +130,7 @@ class ToolState:
         if _size(own) > INLINE_MAX - _size([result, patches]) > 0:
             for stored in own["objects"].values():
                 stored[:] = [[patch_id, _as_lost(patch)] for patch_id, patch in stored]
-        # To release 0.5.0, this is a patch without changes.
+        # To an older reader, this is a patch without changes.
         return [[uuid4().hex, {"changes": [], "steps": [], **own}], *patches]
 
     async def restore(self, ctx: Any, step: Awaitable[Any]) -> Any:

@@ -102,6 +102,7 @@ def durable_models(
     quota, its step is rejected, and a second step waits for the whole quota and makes the call. The
     result of `tokens` counts for every limit of the call, including those of the task and its
     tenant, but not for the budget.
+    The estimate still includes the whole prompt, and the difference is refunded after the call.
 
     **Provider errors (all adapters).** An error inside a stream counts as the HTTP status that
     belongs to its code.
@@ -158,6 +159,8 @@ def durable_models(
       threads. The error names the tools that probably caused it and the calls that `coordq resume`
       might repeat, and the task's log shows the end of the request. Inside a step, the task fails
       instead, and `coordq why` says how to retry it.
+
+    A replay may also leave out requests that an earlier run has sent.
 
     After a replay, the task's log names the tools without the decorator that ran again, unless the
     agent writes its calls as code or text. If such a tool is about to repeat an HTTP write, a mail

@@ -1,4 +1,27 @@
-"""The writes that failovers lost. Only one of these can excuse a finding of the checker."""
+"""The writes that failovers lost. Only one of these can excuse a finding of the checker.
+
+With `--durability off`, they are found by comparing the append-only file of each replaced server
+with that of its successor. A write is one script or command, so it may be a heartbeat, or a batch
+of tasks. `report.json` names a write for each excused finding. These are the findings, each with
+the write that must be lost:
+
+- A task, flow, message, turn or memory entry is missing: its creation.
+- A flow never starts, and `result()` says so: its start.
+- A step runs again, or a question gets another answer: the earlier result, question or answer, or
+  the claim of the second run.
+- The steps of a child are not found through its parent: the child's entry in the parent's list of
+  children.
+- A message comes again: the delivery or acknowledgement of each run that had ended it, or the new
+  delivery.
+- A turn comes too early: the acknowledgement of the turn before it, or both its own creation and
+  that delivery.
+- A read of the memory misses a write to the new primary: the reader's next add, which shows that it
+  still used the old primary.
+- A task or listener runs again: the outcome of the earlier run, one of its steps, or one of the two
+  deliveries.
+- A limit is exceeded: the permit or the end of each excess task; a permit counts until it is
+  granted again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The block and the adapters against a real model. docs/internals/developing.md says how to run it."""
+"""The block and the adapters against a real model. scripts/README.md says how to run it."""
 
 from __future__ import annotations
 

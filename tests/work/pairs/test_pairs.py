@@ -3,6 +3,9 @@
 `factors.py` has the table, `oracle.py` what must be true, and `runner.py` runs the rows of one
 worker. Set PAIRS_SEED to a number for other rows, and PAIRS_CASES to names such as "case7,case9"
 to run only these.
+
+A failure names its seed and its case. The rows of one worker are an integration test, and all rows
+are long tests. A new option has to be added to `factors.py`, or left out there with a reason.
 """
 
 from __future__ import annotations
