@@ -221,7 +221,7 @@ BUGS: Final = {
         "  if epoch then return nil end",
         frozenset({"leader"}),
     ),
-    # A child that is merely forgotten no longer runs twice, because the replay holds its parent.
+    # A child that is merely forgotten does not run twice, because the replay holds its parent.
     "second-child": PlantedBug(
         "lua/tasks/spawn.lua",
         "return answer\n",

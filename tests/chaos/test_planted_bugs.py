@@ -97,7 +97,7 @@ run_chaos(ChaosSettings(folder=Path(sys.argv[1]), **json.loads(sys.argv[2])))
 """
 CLEAN = "none"
 PARALLEL_RUNS = min(6, (os.cpu_count() or 1) + 1)
-"""Runs at a time. With six on two cores, a Redis once did not answer for two seconds."""
+"""Runs at a time. With six on two cores, a Redis can be silent for two seconds."""
 RETRIES = 3
 """How often a run that missed its bug is repeated."""
 RUN_MAX_S = 150

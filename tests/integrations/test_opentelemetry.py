@@ -563,7 +563,7 @@ def isolated() -> int:
 def test_a_collector_that_hangs_holds_up_no_task_and_no_worker(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:
-    """An isolated task used to send its spans before its result, and so ran into its timeout."""
+    """An isolated task that sent its spans before its result would run into its timeout."""
     pytest.importorskip("opentelemetry.sdk")
     (tmp_path / "agents.py").write_text(HANGING_EXPORT)
     worker = new_worker(targets=(str(tmp_path / "agents.py"),))

@@ -51,7 +51,7 @@ def take_over_killed_tasks(deployment: Deployment) -> None:
 def test_the_work_of_each_release_is_finished(
     stored: Path | None, server: Server, tmp_path: Path
 ) -> None:
-    """An upgrade once turned waiting runs into dead letters, and no test noticed."""
+    """No other test would notice if an upgrade turned waiting runs into dead letters."""
     recording = stored or record(tmp_path / "present.zip")
 
     finish_recording(recording, PRESENT, server, tmp_path / "home")

@@ -1,4 +1,4 @@
-"""Which texts count as the same entry, also beside entries that 0.5.0 has stored."""
+"""Which texts count as the same entry, also beside entries that are stored under an older ID."""
 
 from __future__ import annotations
 

@@ -805,7 +805,7 @@ def test_a_retry_policy_asks_again_until_a_person_has_answered(
 
 
 def test_the_output_of_a_later_try_stays_after_a_replay(scene: Scene) -> None:
-    """The try has no record of its own, so the node's record used to withdraw its output."""
+    """The try has no record of its own, so the node's record could withdraw its output."""
 
     def write(state: State) -> Any:
         if note("try") == 1:

@@ -145,7 +145,7 @@ def test_secrets_are_masked_and_a_model_injects_nothing(desk: Desk) -> None:
 
 
 def test_a_run_without_summaries_is_listed_by_its_keys(desk: Desk) -> None:
-    """Release 0.4.0 has stored the same entries, but no summaries."""
+    """An older journal has the same entries, but no summaries."""
     task_id, engine = desk.run().id, desk.client.engine
     shard = shard_of(task_id)
     journal = keys.journal(keys.root(engine.namespace, shard), task_id)

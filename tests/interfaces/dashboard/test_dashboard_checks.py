@@ -69,7 +69,6 @@ def agreed_faults(client: Client, shell: Shell) -> dict[str, str]:
 
 
 def test_all_three_report_the_same_faults(client: Client, shell: Shell) -> None:
-    """Most of these were once known to only one of them."""
     end(client, client.tasks.enqueue("job", max_attempts=1).id, "failed")
     make_dead_letter(client)
     client.tasks.enqueue("job", queue="forgotten")
@@ -165,7 +164,7 @@ def test_a_failed_message_is_requeued_once(client: Client) -> None:
 
 
 def test_lists_say_what_is_due_and_overdue(client: Client, shell: Shell) -> None:
-    """A schedule that nobody fires used to look like any other."""
+    """A schedule that nobody fires must not look like any other."""
     client.tasks.enqueue("remind", delay="50h")
     schedules = ScheduleClient(ShardClient(client.engine))
     schedules.add("late")

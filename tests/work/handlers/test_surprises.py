@@ -69,7 +69,7 @@ def test_a_task_with_kept_signals_cannot_spawn_itself_on_another_shard(sharded_u
 
 
 def test_a_wait_for_a_flow_fails_at_once_and_says_why(client: Client) -> None:
-    """The task used to be retried, with an error that said that the flow had been deleted."""
+    """The task must not be retried with an error that says that the flow was deleted."""
     agent = Agent("a")
 
     @agent.task

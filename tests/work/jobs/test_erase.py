@@ -365,7 +365,7 @@ def test_tasks_of_others_that_wait_for_erased_ones_end(
 async def test_plans_without_an_origin_go_by_their_tasks(
     client: coordq.Client, redis_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Plans and items that no handler has made have no origin, like all those of 0.5.0."""
+    """Plans and items that no handler has made have no origin, like all in older data."""
     async with coordq.connect_async(redis_url, namespace=namespace) as async_client:
         async with await async_client.plans.open("run", me="lead") as plan:
             plan.add("only", task="plain", args={"text": SECRET})
@@ -461,7 +461,7 @@ def test_memories_are_erased_in_postgres(
 
 
 def test_a_session_without_an_owner_goes_with_its_only_tenant(client: coordq.Client) -> None:
-    """Sessions of 0.5.0 name no tenant, but their turns do."""
+    """Sessions in the older format name no tenant, but their turns do."""
     client.bus.subscribe("@guest").close()
     own, shared = (
         client.sessions.open(participants=["guest", "absent"], agent="guest") for _ in range(2)

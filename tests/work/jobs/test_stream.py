@@ -460,7 +460,7 @@ def test_a_log_is_bounded(client: Client) -> None:
 
 
 def test_output_without_times_and_agents_is_still_read(client: Client) -> None:
-    """0.5.0 has stored it like this."""
+    """The older format of the output looks like this."""
     job = start(client, "delegate", name="stumble")
     list(job.stream(timeout=20))
     key = keys.output(keys.root(client.namespace, shard_of(job.id)), job.id)

@@ -31,7 +31,7 @@ def commands_during(server: Server, action: Callable[[], object]) -> int:
 
 
 def test_one_queue_or_task_costs_the_same_beside_many_queues(new_server: Any) -> None:
-    """`queue show`, `why` and the list of workers used to read every queue."""
+    """`queue show`, `why` and the list of workers must not read every queue."""
     server = new_server()
     with coordq.connect(server.url) as client:
         task_id = client.tasks.enqueue("job").id

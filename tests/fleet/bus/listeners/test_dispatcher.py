@@ -95,7 +95,7 @@ def test_quick_handlers_share_an_asyncio_task() -> None:
 def test_a_worker_leaves_the_asyncio_task_fit_for_the_next_message(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One context variable that the worker had not reset once made its batches tiny."""
+    """A single context variable that the worker does not reset makes its batches tiny."""
     monkeypatch.setattr("coordq.fleet.bus.listeners.dispatcher.TIME_SLICE_S", math.inf)
     # An earlier test may have imported Django, with which each message gets its own asyncio task.
     monkeypatch.delitem(sys.modules, "django.db", raising=False)

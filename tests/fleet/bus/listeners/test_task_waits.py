@@ -186,7 +186,7 @@ def test_a_replay_gets_the_errors_that_the_handler_has_caught(team: Client) -> N
 
 
 def test_a_journal_without_the_answer_continues(client: Client) -> None:
-    """Release 0.5.0 stored nothing for `ctx.ask`, like `client.bus.ask`."""
+    """An older journal has nothing for `ctx.ask`, like `client.bus.ask`."""
     old, new = Agent("old"), Agent("old")
 
     @old.task(name="work")

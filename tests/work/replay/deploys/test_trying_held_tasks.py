@@ -86,7 +86,7 @@ def test_a_burst_tries_all_pages_of_held_tasks(
 
 
 def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[..., Server]) -> None:
-    """After a failover, a task once stayed held beside a worker whose code fitted."""
+    """After a failover, a task must not stay held beside a worker whose code matches."""
     server = new_server()
     with coordq.connect(server.url) as client:
         handle = hold_one(client)

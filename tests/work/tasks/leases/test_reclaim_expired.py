@@ -86,7 +86,7 @@ def test_only_the_suspect_that_had_started_is_blamed_for_a_dead_worker(shard: Sh
 
 
 def test_crashes_beside_other_suspects_are_counted_apart(shard: ShardClient) -> None:
-    """Release 0.4.0 would make a dead letter of a task whose record has three crashes."""
+    """An older worker would make a dead letter of a task whose record has three crashes."""
     task_id = shard.enqueue()
 
     def crash(*turns: bool) -> None:
@@ -148,7 +148,7 @@ def test_all_claims_of_a_worker_end_with_its_lease(shard: ShardClient) -> None:
 
 @pytest.mark.quick
 def test_a_claim_with_a_lease_of_its_own_ends_with_that_lease(shard: ShardClient) -> None:
-    """Release 0.5.0 has stored such claims for workers. A heartbeat does not renew them."""
+    """Older workers store such claims. A heartbeat does not renew them."""
     task_id = shard.enqueue()
     shard.expire_leases(shard.claim_only())
 

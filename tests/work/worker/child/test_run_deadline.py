@@ -40,7 +40,7 @@ def base32(number: int) -> str:
 
 
 def test_wrong_clock_does_not_shorten_the_total_timeout() -> None:
-    """A worker whose clock is an hour fast once told every handler that its time was up."""
+    """A worker whose clock is an hour fast must not tell its handlers that their time is up."""
 
     async def left_s() -> float:
         one = claim(age_ms=10_000, total_ms=60_000)

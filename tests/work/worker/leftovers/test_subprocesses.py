@@ -187,7 +187,7 @@ asyncio.run(main())
 
 
 def test_attempts_that_end_together_share_their_listings_of_processes() -> None:
-    """A listing for each once blocked the loop until the worker killed its child."""
+    """A listing for each would block the loop until the worker killed its child."""
     subprocess.run([sys.executable, "-c", END_TOGETHER], check=True, start_new_session=True)
 
 
