@@ -1,7 +1,9 @@
 """Ends the claim of an item with a rejection of an earlier item: `claim.finish(reject=...)`.
 
-The plan is edited before the claim ends. That edit also makes the plan ignore the claim's outcome,
-so later items cannot start if the caller dies between the two writes.
+A script cannot edit a CRDT, so a rejection is two writes. The plan is edited before the claim ends.
+That edit also makes the plan ignore the claim's outcome, so later items cannot start if the caller
+dies between the two writes. The cost is that a reviewer that loses its lease during the call can
+still send the work back.
 """
 
 # This module has a sync twin: run scripts/generate after a change.
