@@ -41,7 +41,12 @@ def coordq_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def coordq_client(coordq_url: str, request: pytest.FixtureRequest) -> Iterator[coordq.Client]:
-    """A client for an empty namespace, which `delay` and `coordq.connect()` use too."""
+    """A client for an empty namespace, which `delay` and `coordq.connect()` use too.
+
+    The namespace is on a private Redis, and `coordq.connect_async()` uses it as well. A client that
+    was created earlier, or with a URL, is not redirected. Django's setting `EAGER` and a runner for
+    the whole session do not apply to a test with this fixture.
+    """
     from coordq.work.handlers.default_client import forget_clients
 
     if "coordq_runner" in request.fixturenames:

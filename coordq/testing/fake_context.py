@@ -57,13 +57,19 @@ forever.
 class FakeContext(Context[Any]):
     """The `ctx` of a handler that a test calls: `assert resize(FakeContext(), "a.png") == 3`.
 
-    It records what the handler reports, spawns and publishes. Sleeps return at once, and a
-    wait that has no answer in `approval`, `signals` or `results` raises coordq.Suspended. Use a new
-    FakeContext for each call.
+    It records what the handler does in `reports`, `logs`, `steps`, `spawned`, `published`, `spent`
+    and `continued_with`. Sleeps return at once, and a wait that has no answer in `approval`,
+    `signals` or `results` raises coordq.Suspended. Use a new FakeContext for each call.
 
     A step that fails is retried as in a worker, but without delays: the task's function is called
     again, and gets the stored outcomes of its earlier calls. For a function that is not a task,
     only the step is called again. An error outside steps is raised to the test.
+
+    So an `except` block runs only after a step's last attempt, and code outside steps may repeat
+    lines in `logs`. A step that keeps raising Snooze or RateLimited is tried 100 times, and then
+    the test gets that exception.
+
+    Each wait for a signal gets the same value. To test a series of signals, use an `InlineRunner`.
 
     `wait_first` gets the first of its signals, approvals and tasks that has such an answer. If none
     has, it times out.

@@ -48,6 +48,17 @@ class InProcessWorker:
     It does not change the environment, so set COORDQ_URL and COORDQ_NAMESPACE if handlers
     start threads or subprocesses that connect by themselves.
 
+    Delays take real time, unless you call `client.tasks.retry(handle.id)`. `on_end` hooks run in
+    the background, so wait for their effects inside the block. The URL `fake://`, a Redis in
+    memory, needs the extra `fake`.
+
+    A task with `isolation="process"` has its own process, which sees no mocks. Any other handler
+    that crashes its process ends the test run. To test that, or a handler that blocks forever,
+    start `coordq worker` as a subprocess.
+
+    The check for repeated effects misses `sqlite3` connections that were opened before the first
+    replay.
+
     Args:
         client: The worker uses the same Redis, namespace and store, with connections of its own.
         queues: The queues to serve, in strict order of priority. If omitted, `default` and the
@@ -125,6 +136,8 @@ def run_burst(
     It blocks, even with an async client. It does not wait for suspended tasks, or for tasks and
     retries that are scheduled for later. A handler's error is not raised here, but when the test
     asks for the task's `result`.
+
+    It calls the `on_end` hooks of the ended tasks before it returns.
 
     Args:
         timeout: Seconds after which the worker is stopped. None means no limit. Defaults to 60.

@@ -25,7 +25,33 @@ class InlineRunner:
     steps and flows work. In the block, `delay`, `coordq.get_client()` and `coordq.connect()` use an
     empty namespace of that Redis, and any call to your real Redis raises Refused.
 
-    The options are attributes too, which a test may change at any time.
+    The options are attributes too, which a test may change at any time. With `unittest`, call
+    `self.enterContext(InlineRunner())` in `setUp`.
+
+    **Order.** Tasks run one at a time, so each batch has one task. A task that enqueues another one
+    finishes first. Nothing could make room in the meantime, so a task or an eager runner exceeds
+    the limit of a full queue instead of waiting. The runner calls `on_end` hooks before it returns.
+    Each of its runs calls the boot hooks and opens shared resources again. It starts no listeners,
+    not even durable ones, and fires no schedules.
+
+    **Errors.** A task that has raised waits for its retry, as in production. If delays are skipped,
+    the retries run too, and only the error of the last attempt is raised. Ctrl-C and
+    `pytest.fail()` always end the run at once.
+
+    **Waiting for a result.** `handle.result()` skips as much time as its task needs, and also lets
+    waits for signals and approvals time out. If the task can never end, it raises WaitTimeout at
+    once and says why. `handle.follow()` and `handle.stream()` also run tasks and skip delays. They
+    do not let waits time out, so that you can send a signal or an approval while you read.
+
+    **Time.** Skipping does not move Python's clock, so each `ctx.sleep_until` skips the whole time
+    from now to its end. To test several such sleeps against other timers, use freezegun or
+    time-machine. Tasks then see the frozen date, while timeouts and task IDs follow real time. When
+    you move the clock forward, the next `run` runs the tasks that have become due, and ends the
+    windows of `unique_for` that have passed.
+
+    freezegun also stops the timers of asyncio. So when it is loaded, coordq gives real time to each
+    event loop that uses an async client, as `freeze_time(real_asyncio=True)` does. Other event
+    loops are left alone.
 
     Args:
         *agents: Needed only for tasks that are enqueued by name, if their agent is not at the top
@@ -98,5 +124,9 @@ class InlineRunner:
         run_in_this_thread(partial(self._hooks.run_tasks, skip_delays=skip_delays))
 
     async def run_async(self, *, skip_delays: bool = False) -> None:
-        """Does the same as `run`, with async tasks on the caller's event loop."""
+        """Does the same as `run`, with async tasks on the caller's event loop.
+
+        Use it with pytest-asyncio or AnyIO. Sync tasks run in a thread, as they would under
+        `asyncio.to_thread`.
+        """
         await run_on_this_loop(partial(self._hooks.run_tasks, skip_delays=skip_delays))

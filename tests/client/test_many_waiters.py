@@ -14,7 +14,7 @@ from coordq import connect, errors
 from coordq.engine.sync_engine import CALLS_MAX
 from tests.fixtures.commands import end
 from tests.fixtures.processes import NewWorker
-from tests.pages import read_example
+from tests.pages import DOCS
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -58,9 +58,8 @@ def test_greenlets_get_their_results_over_few_connections(
     pytest.importorskip("gevent")
     server = new_server()
     new_worker(server.url)
-    program = (
-        read_example("guides/gevent", "greenlets.py").replace("\nclient =", NO_POLLING) + COUNT
-    )
+    example = (DOCS / "examples/guides/greenlets.py").read_text()
+    program = example.replace("\nclient =", NO_POLLING) + COUNT
     settings = {"COORDQ_URL": server.url, "COORDQ_NAMESPACE": namespace}
 
     output = subprocess.check_output(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -103,6 +104,13 @@ def app():
 """
 
 
+def snippet(function: str) -> str:
+    """The block of code in the guide that defines a function."""
+    page = read_page("guides/web-frameworks")
+    (code,) = re.findall(rf"```python\n(def {function}\(.*?)```", page, re.DOTALL)
+    return str(code)
+
+
 @pytest.mark.long
 def test_each_task_has_its_own_application_context(
     tmp_path: Path, client: Client, url: str
@@ -131,7 +139,7 @@ def test_tasks_in_a_test_get_the_application_of_that_test(tmp_path: Path) -> Non
     pytest.importorskip("flask")
     pytest.importorskip("sqlalchemy")
     shutil.copytree(DOCS / "examples/guides/flask_store", tmp_path, dirs_exist_ok=True)
-    example = read_page("guides/flask").rpartition("```python\n")[2].partition("```")[0]
+    example = snippet("test_an_order_is_saved")
     (tmp_path / "test_store.py").write_text(APP_FIXTURE + example)
     variables = settings.environment(FLASK_DATABASE_URL="sqlite:///real")
 
@@ -147,7 +155,7 @@ def test_the_decorator_tears_down_in_the_thread_of_the_task(tmp_path: Path) -> N
     pytest.importorskip("flask")
     pytest.importorskip("sqlalchemy")
     shutil.copytree(DOCS / "examples/guides/flask_store", tmp_path, dirs_exist_ok=True)
-    decorator = read_page("guides/flask").partition("```python\n")[2].partition("```")[0]
+    decorator = snippet("with_app_context")
     command = [sys.executable, "-c", THREAD_BOUND.format(decorator=decorator)]
     variables = settings.environment(FLASK_DATABASE_URL="sqlite://")
 

@@ -75,7 +75,28 @@ _STATUSES: Final = {
 
 
 class CoordqBackend(BaseTaskBackend):
-    """Runs Django's tasks on coordq's workers. `OPTIONS` is a `coordq.TaskOptionsDict`."""
+    """Runs Django's tasks on coordq's workers. `OPTIONS` is a `coordq.TaskOptionsDict`.
+
+    On Django 5.2, install the backport `django-tasks` 0.12, add `django_tasks` to `INSTALLED_APPS`,
+    and import from that package. Libraries such as Wagtail import `task` from the backport on
+    Django 6 too, and their tasks need no further settings. On Django 6, always import signals and
+    exceptions from `django.tasks`, because coordq does not use the backport's versions there.
+
+    Tasks are tried once unless you set `max_attempts`, and their results are kept for a day. Inside
+    a transaction, `enqueue` waits for the commit, and until then `refresh()` raises
+    TaskResultDoesNotExist.
+
+    Lists, metrics and the dashboard show each task under the dotted path of its function. A worker
+    imports a function when its first task arrives, so every worker of a queue needs the code of all
+    its tasks.
+
+    Negative priorities become `low`, 0 is `normal`, 1 to 49 are `high`, and 50 or more are
+    `critical`.
+
+    `COORDQ["TASKS_MIDDLEWARE"]` lists the middleware for these tasks, whose enqueue hooks run too.
+    To report failures to Sentry, set it to `["coordq.integrations.sentry.SentryMiddleware"]`. To
+    schedule a task, enqueue it from a scheduled `@agent.task`.
+    """
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 

@@ -22,6 +22,8 @@ from coordq.interfaces.http_server import HEALTH_PATH, HEALTHY, AccessMiddleware
 def create_app(client: AsyncClient, *, access: AccessRules | None) -> ASGIApp:
     """Returns the HTTP API as an ASGI application, which can be mounted under any path.
 
+    It has the operations of `coordq api`. Requests without a valid token or caller get 401.
+
     Args:
         client: From `coordq.connect_async`. The application does not close it.
         access: The tokens and host names that are accepted. With None, your own middleware has to

@@ -75,6 +75,13 @@ Task = Any
 class Flow:
     """A graph of tasks that is being built.
 
+    A flow can have 100,000 tasks. Options that a task or its agent declares take precedence over
+    the flow's defaults.
+
+    A flow is accepted as a whole or not at all, so a node cannot have `id`, `at`, `unique` or
+    `on_full`. A node's `total_timeout` counts from the start of the flow, and its `expires` and
+    `delay` from the end of its parents.
+
     Args:
         name: The name of the flow. Several flows may have the same name.
         ttl: How long the flow and its tasks are kept after the flow ends. A flow that has failed,
@@ -155,6 +162,27 @@ class Flow:
     ) -> Node:
         """Adds a task. Nodes among its arguments become inputs and parents.
 
+        A task runs if at least one of its parents has succeeded and the others were skipped. If all
+        were skipped, it is skipped too, so `when` can end a chain early without an error. `branch`
+        describes the conditions.
+
+        `on` and `if_failed` apply to all parents. To treat one differently, pass a link, as in
+        `after=[payment, newsletter.link(if_failed="continue")]`. The end of a parent has this
+        effect:
+
+        - With `on="success"`, the task runs if the parent has succeeded. `if_failed` decides if the
+          parent has failed or was cancelled explicitly.
+        - With `on="failure"`, the task runs if the parent has failed. It is skipped if the parent
+          has succeeded, was skipped or was cancelled explicitly.
+        - With `on="always"`, the task runs in each case, and so do the nodes after it. Once it has
+          succeeded, it does not run again when you retry the flow. Use a callback for a clean-up
+          that has to.
+
+        To pass the failure to a fallback, give it arguments such as `("explain", {"error":
+        Flow.ERROR})`. Fallbacks are skipped if the task succeeds, and never run before its parents
+        have ended. If the task's `total_timeout` passes while it still waits for them, it fails and
+        its fallbacks are cancelled.
+
         Args:
             key: The node's name in the flow. By default the task name, with a number appended if
                 that key is taken.
@@ -202,6 +230,12 @@ class Flow:
         **options: Unpack[MapNodeOptionsDict],
     ) -> NodeGroup:
         """Adds a task for each item of a list, or of a list that a parent will return.
+
+        A list that a parent returns can have up to 10,000 items.
+
+        The list may be empty. `reduce` then gets `[]`, and whatever comes after the map still waits
+        for the map's own parents. The flow shows such a map as one node, such as `pack.empty`,
+        which needs no worker. The same holds for an empty group or chain.
 
         Args:
             args: Arguments that all tasks share. The tasks' keys are "audit.0", "audit.1", ...
@@ -302,6 +336,8 @@ class Flow:
     ) -> Node:
         """Adds a task after several nodes; with `into` it gets the list of their results, in order.
 
+        With `first`, the list has None for each result that is still missing.
+
         Args:
             of: A group or a list of nodes.
             **options: As for `task`, such as `need` and `first`.
@@ -322,6 +358,24 @@ class Flow:
         **options: Unpack[NodeStartOptionsDict],
     ) -> Node:
         """Adds a node that compares other nodes' answers with `coordq.synthesize`.
+
+        An agent that fails or is cancelled is silent, and counts as asked. A node that the flow has
+        skipped was not asked, so it does not count against a majority. The result is a dictionary
+        with these fields:
+
+        - `majority`: The answer of more than half of the agents that were asked, or None.
+        - `agree`: How many agents gave that answer.
+        - `unanimous`: Whether all that were asked gave the same answer.
+        - `opinions`: The groups of equal answers, with their `value`, `agents` and `evidence`. The
+          largest comes first.
+        - `asked`, `answered`: How many agents were asked, and how many answered.
+        - `silent`: The agents that failed or were cancelled.
+        - `voters`, `warnings`: What the agents have said about themselves, and what they all have
+          in common. Agents that use the same model tend to make the same mistakes.
+
+        An agent can return `{"value": ..., "evidence": [...]}` to keep its sources with its vote.
+        It can add its own confidence under `about`, which is kept but never affects the vote. The
+        memory accepts the result as it is.
 
         Args:
             key: The name of the node in the flow.
@@ -422,6 +476,16 @@ class Flow:
     ) -> NodeGroup:
         """Runs the first case whose condition holds for the result of `node`, and skips the others.
 
+        A condition names fields of the result, or `result` for the whole value. It can use
+        comparisons, `and`, `or`, `not`, `in` and `len()`. A missing field counts as `null`.
+
+        Conditions look like Python, but are never executed as Python. Redis evaluates them, and
+        anything that it does not support is rejected when you build the flow.
+
+        If a condition was added to a running flow, or its parent has hundreds of different
+        conditions, the condition may compare at most 100,000 values. Beyond that, its node is
+        cancelled with the reason `condition-too-large`, as if its parent had failed.
+
         Args:
             otherwise: Runs if no condition holds.
             *cases: Pairs of a condition and what to run: a node, a group, or a task as in `chain`.
@@ -475,7 +539,10 @@ class Flow:
         return node
 
     def timer(self, delay: Duration, /, *, key: str = "timer", **options: Any) -> Node:
-        """Adds a node that succeeds `delay` seconds after its parents, with null as its result."""
+        """Adds a node that succeeds `delay` seconds after its parents, with null as its result.
+
+        To put a pause before a single task, give that task a `delay` instead.
+        """
         to_seconds("delay", delay, zero=False)
         return self._add_wait(
             self._unused_key(key), TIMER, "timer", {}, {**options, "delay": delay}
@@ -531,6 +598,10 @@ class Flow:
 
         The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
         The handler finds the reason in the `cause` of `ctx.client.flows.get(ctx.flow_id)`.
+
+        If you retry the flow, the matching callback runs again when it next ends. A callback that
+        has become a dead letter can be retried by itself, and the children that it spawns in that
+        retry are not part of the flow.
         """
         return self._callback("failure", task, args, options)
 

@@ -32,14 +32,27 @@ _UNIONS: Final = (typing.Union, types.UnionType)
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Settings for handling several tasks in one call of a handler. Raises InvalidOption."""
+    """Settings for handling several tasks in one call of a handler. Raises InvalidOption.
+
+    Each process collects its own batches from the tasks that it holds, so fewer processes with a
+    higher `--concurrency` produce larger batches. A worker warns at startup if its concurrency is
+    lower than `size`.
+
+    Each task has its own attempts and result. To fail one task, return an exception in its place.
+    `ctx.progress` and `ctx.log` report for all tasks of the call, and what you pass to `ctx.spend`
+    is divided equally among them. `ctx.tasks` has the context of each task, in the order of the
+    arguments.
+
+    A batch handler cannot use steps, checkpoints, child tasks, waits or `isolation="process"`.
+    """
 
     size: int = 100
     """The maximum number of tasks in one call. The worker process's concurrency also limits it."""
     delay: Duration = 0.5
     """Seconds that the first task waits for more.
 
-    With 0, only tasks claimed together are batched.
+    With 0, only tasks claimed together are batched. That adds no latency when there is little work,
+    and still forms batches when a backlog builds up.
     """
     bytes: int = 1024 * 1024
     """The maximum size of a batch's JSON arguments. A single task may exceed it."""

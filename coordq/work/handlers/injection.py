@@ -55,6 +55,19 @@ class Dependency:
 def Depends(provider: Callable[..., Any], *, scope: Scope = "task") -> Any:  # noqa: N802
     """Declares a dependency, as a default value or inside Annotated[...].
 
+    A provider can have dependencies of its own. If it is a generator, the code after `yield` runs
+    after the attempt, or with the scope "worker" when the process ends. The handler's exception is
+    raised at the `yield`, so close the resource in `finally` or `with`.
+
+    A `def` task runs in the thread that opens and closes its sync dependencies, except those with
+    the scope "worker". So a provider can open a `sqlite3` connection, or commit SQLAlchemy's
+    `scoped_session`.
+
+    A value with the scope "worker" is opened when the first task needs it, and is shared by all
+    tasks of the process. To open it before the process takes tasks, decorate the provider with
+    `functools.cache`, and call it in `Middleware.before_worker_boot`. A task with
+    `isolation="process"` opens it again in every attempt.
+
     Args:
         provider: A function, a generator that yields once, or a context manager. It may be async.
         scope: With "task" the value is opened for each run, and with "worker" once in each worker

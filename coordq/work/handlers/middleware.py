@@ -10,20 +10,7 @@
 
     agent = Agent("crawler", middleware=[Timing()])
 
-Override only the hooks that you need: the others cost nothing. The first middleware in the list is
-the outermost, so `before_...` hooks run first to last, and `after_...` hooks last to first.
-
-Hooks may be `def` or `async def`. A `def` hook runs on the event loop and must not block, except
-for `on_end`, which runs in a thread. `before_enqueue` and `after_enqueue` must be `def`, because
-sync producers call them too.
-
-An exception in a hook is logged and changes nothing, except in these hooks:
-
-- `before_enqueue` rejects the task by raising. It may also edit the task.
-- `before_run` may raise a control exception, such as Snooze. Any other exception fails the run.
-- `wrap_run` is part of the run. Its return value and its exceptions count as the handler's.
-- `before_worker_boot` keeps the process from starting if it raises.
-- `on_end` is called again later if it raises.
+The docstring of `Middleware` says in which order the hooks run, and what their exceptions do.
 """
 
 from __future__ import annotations
@@ -72,27 +59,79 @@ class AttemptError(dict[str, Any]):
 
 
 class Middleware:
-    """Base class of all middleware. Every hook is optional."""
+    """Base class of all middleware. Every hook is optional.
+
+    Override only the hooks that you need: the others cost nothing. The first middleware in an
+    agent's list is the outermost, so `before_...` hooks run first to last, and `after_...` hooks
+    last to first.
+
+    Hooks may be `def` or `async def`, except for the two enqueue hooks, which must be `def` because
+    sync producers call them too. In a worker, even a `def` hook runs on the event loop and must not
+    block. Only `on_end` runs in a thread.
+
+    So with Django, use the async ORM or `sync_to_async` in those hooks. The worker manages the
+    database connection of that thread, but not connections that are opened in `asyncio.to_thread`.
+    Context variables that a hook sets reach a sync handler, but thread-local state and Django's
+    active language do not. Set those in a decorator below `@agent.task`.
+
+    In a hook, `ctx.client` is the async client, even around a sync handler. Among the hooks of a
+    run, only `before_run` is given the task's arguments. The others can read `(await
+    ctx.client.tasks.get(ctx.task_id)).args`.
+
+    An exception in a hook is logged and changes nothing, except in these hooks:
+
+    - `before_enqueue` rejects the task by raising.
+    - `before_run` may raise a control exception, such as Snooze. Any other exception fails the
+      attempt.
+    - `wrap_run` is part of the run. Its return value and its exceptions count as the handler's.
+    - `before_worker_boot` keeps the process from starting if it raises.
+    - `on_end` is called again later if it raises.
+    """
 
     may_span_waits = False
     """Set this to True if the middleware's hooks need not run when a handler waits.
 
     During a short wait, a worker can keep the handler in memory (the run cache), and then no hook
     runs. By default, a middleware disables the run cache if it overrides `before_run`, `wrap_run`,
-    `after_run` or `on_suspend`. Every wait then ends the run, and the handler is replayed.
+    `after_run` or `on_suspend`. Every wait then ends the run, so that a transaction or a lock is
+    not held while the task waits, and the handler is replayed.
     """
     _wraps_on_end = False
     """Whether this middleware's hooks also run around the built-in task that calls `on_end`."""
 
     def before_enqueue(self, task: OutgoingTask) -> None:
-        """Runs in the producer before a task function is enqueued, including as part of a flow."""
+        """Runs in the producer before a task function is enqueued, including as part of a flow.
+
+        It may edit the task, but cannot remove the headers that mask secrets and ask for `on_end`.
+
+        Each enqueue hook runs once for each task, whether you use `delay`, `enqueue`, `run`,
+        `enqueue_many`, `signal_with_start`, a flow or `ctx.spawn`. Building a flow or an item runs
+        neither hook, and neither does a schedule or an enqueue by name. If you repeat a call with
+        the same `id=` or idempotency key, both run again.
+
+        The hooks of a spawned task run in a thread of the worker, and not again in a replay. Only a
+        child that has to be sent again, because it was lost or was cancelled with its parent,
+        passes `before_enqueue` a second time.
+
+        For a map over the result of another task, `before_enqueue` runs once, with the arguments
+        and options that the map's tasks share. `after_enqueue` runs for each of these tasks, in a
+        worker that defines the task.
+
+        With an async client, and in `delay_async`, both hooks run on your event loop. In a Django
+        project, `delay_async` runs them through `sync_to_async` instead, so use it rather than an
+        async client if the hooks need the ORM.
+        """
 
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
         """Runs in the producer, once the task is stored. The task may already have run.
 
+        The hook is not part of the write to Redis, so a process that is stopped at that moment
+        never runs it. It does not run for a task that is rejected, or whose transaction is rolled
+        back. If `enqueue_many` raises QueueFull, it has run for the tasks that were stored.
+
         Args:
-            handle: The task's handle, with its `id`. `created` is False if another task held its
-                unique key.
+            handle: The task's handle, with its `id`. If another task held its unique key, the
+                handle refers to that task, and `created` is False.
         """
 
     def before_worker_boot(self) -> Any:
@@ -124,7 +163,10 @@ class Middleware:
         """Runs when the task will be tried again in `delay` seconds."""
 
     def on_suspend(self, ctx: Context, *, wait: Suspended) -> Any:
-        """Runs when a wait has ended the run; its handler will run again from its start."""
+        """Runs when a wait has ended the run; its handler will run again from its start.
+
+        It also runs when a worker that shuts down hands the run over to another worker.
+        """
 
     def on_error(self, ctx: Context, *, error: AttemptError, will_retry: bool) -> Any:
         """Runs when an attempt has raised or timed out, for reporting its exception.
@@ -137,6 +179,42 @@ class Middleware:
 
         Any worker of the agent may call it, and a `def` runs in a thread. If it raises or takes
         more than five minutes, it is called again, for about three days.
+
+        The hook must be idempotent. It is not called for an attempt that will be repeated, for the
+        messages of listeners, or for tasks that judges run for a verdict. It runs as the task's
+        tenant, so what it enqueues belongs to that tenant, but it does not wait for the tenant's
+        limits.
+
+        **What the task contains.** `args`, `result` and `error` are plain JSON, and the headers are
+        in `spec.headers`. The hook can run long after the end, so take the end time from
+        `since_ms`, in milliseconds since 1970. In a flow, arguments that come from other tasks are
+        missing, and `args["$from"]` says where they come from. If you rewind a task before the hook
+        has been called, a large result is missing from that call.
+
+        Base your logic on `state`, because there are many values of `reason`. A failed task has
+        `exception` or `timeout` after its last attempt, `expired` if it did not start within
+        `expires`, `deadline` if it did not end within `total_timeout`, or `poison` if its process
+        was killed too often. A cancelled task has `cancelled`, also after a purge, or
+        `parent-failed` or `skipped` if its turn in a flow never came.
+
+        **How it is called.** When a task ends, Redis adds a task named `coordq.on_end` to the queue
+        `coordq.hooks` in the same atomic step. All workers of the agent serve that queue before
+        their own. A call that raises is logged and retried at least every five minutes, and finally
+        becomes a dead letter that you can requeue. The ended task stays in Redis until the hook has
+        succeeded. `coordq list --queue coordq.hooks` shows the outstanding calls.
+
+        So the hook costs more than one extra empty task for each of your tasks, even if it returns
+        at once. If you run hundreds of short tasks a second, give them an agent without the hook,
+        and watch their dead letters.
+
+        **Adding and removing the hook.** coordq records at the enqueue whether a task needs the
+        hook, and from which agent. Tasks that were enqueued before you added the hook get no call,
+        and neither do tasks that are enqueued by name and end before any worker has declared them.
+
+        After you remove the hook, drop the calls for older tasks with `coordq queue purge
+        coordq.hooks`. That drops the calls of all agents, so if others still have the hook, cancel
+        your agent's calls by their IDs instead. If you rename the agent, keep a worker with the old
+        code until its tasks have ended. `coordq doctor` reports calls that no worker can take.
 
         Args:
             task: The ended task, with its `state`, `args`, and `result` or `error`. A task that is

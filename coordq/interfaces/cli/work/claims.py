@@ -54,8 +54,8 @@ def claim_command(
 
     This claims the next task whose required role and capabilities the agent has, optionally limited
     to the given NAMEs. It prints the token for `coordq task beat` and `coordq task finish`. With
-    --json it also prints id, name, args, attempt and fence. The exit code is 3 if no task is
-    available.
+    --json it also prints id, name, args, attempt and fence, and in `predecessor` the last note of a
+    program that held the task before. The exit code is 3 if no task is available.
 
     You must give the task's NAME if workers declare that task, or if you use --role or --capability
     and the task requires neither. A task that a worker has already started is never claimed.
@@ -134,6 +134,10 @@ def beat_command(
 
     TOKEN is from `coordq task claim`. Stop working when the claim is lost (stale-claim, exit code
     5) or the task was cancelled (task-cancelled, exit code 1).
+
+    Run this a few times in each lease. If it fails because Redis is down, keep working and try
+    again. After the outage you get as much time as it took, up to a minute, if a worker or a
+    supervisor runs.
     """
     task = cli.client.tasks.claimed(token)
     solutions = []

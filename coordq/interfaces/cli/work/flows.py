@@ -85,7 +85,60 @@ def flow_run(
     wait_timeout: float | None,
     **options: Any,
 ) -> None:
-    """Run the flow in a JSON or YAML file, and print its id or its results."""
+    """Run the flow in a JSON or YAML file, and print its id or its results.
+
+    A flow file looks like this:
+
+    \b
+    name: publish
+    parameters: {language: en}
+    options: {max_attempts: 3}
+    tasks:
+      review:
+        args: {draft: "${draft}", language: "${language}"}
+        fallback: [{task: review_by_hand, inputs: {why: $error}}]
+      check: {approval: "Publish?", after: review, when: score > 0.8, timeout: 2d}
+      cool_off: {timer: 1h, after: check}
+      publish: {args: {draft: "${draft}"}, after: cool_off}
+    on_failure: {task: notify, args: {team: editors}}
+
+    At the top level, `options` sets defaults for all nodes, `returns` names the node whose result
+    the flow returns, and `on_success` and `on_failure` name callbacks. Nodes can be in any order,
+    and an unknown key is an error. A node has these keys:
+
+    \b
+    task        The name of the task, if it differs from the node's key
+    args        Fixed arguments
+    inputs      Arguments from other nodes, which thereby become parents
+    after       Nodes to wait for, without using their results
+    map         One task for each item of a list: {over: NODE, into: PARAMETER}
+    when        A condition on the parent's result
+    fallback    Tasks to try if this one fails
+    approval    A question for a person, instead of a task
+    signal      A signal to wait for, instead of a task
+    timer       A time to wait, instead of a task
+    synthesize  Nodes whose answers are compared, such as [ada, bob]
+
+    A node also takes task options such as `timeout: 5m`, and `on`, `if_failed`, `need` and `first`
+    work as in `Flow.task`. Tasks get the options of their decorators from the catalog, against
+    which this command also checks their arguments.
+
+    An input has one of these forms. Between braces, YAML requires quotes around an input with ? or
+    !.
+
+    \b
+    order            The result of the node `order`
+    order.items.0    A part of that result
+    [north, south]   A list of several results
+    order?           The result, or null if there is none
+    order!           The error with which the node has failed
+    order=           {"ok": result} or {"error": details}, however it has ended
+    fast | thorough  The first of these results that exists
+
+    `parameters` gives the defaults of the values that --set fills in. A parameter is text, so it
+    cannot fill an option that takes a number. Write $$ for a literal dollar sign. A file cannot
+    include another file; use `Flow.include` in Python for that.
+    """  # noqa: D301 - click's markers
     flow = _read(file, set)
     _check_tasks(cli, flow)
     handle = cli.client.flows.run(flow, **options)
@@ -197,7 +250,11 @@ def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str, force: bool) -
 @_id_argument
 @_wait_options
 def flow_retry(cli: GlobalOptions, *, flow_id: str, wait: bool, wait_timeout: float | None) -> None:
-    """Rerun the nodes of a flow that did not succeed."""
+    """Rerun the nodes of a flow that did not succeed.
+
+    This also continues a flow that was cancelled. To repeat only one of several failed nodes, run
+    `coordq retry` with the ID of its task.
+    """
     flow = cli.client.flows.retry(flow_id)
     if wait or wait_timeout is not None:
         _print_results(cli, flow_id, wait_timeout)
