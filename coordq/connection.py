@@ -34,6 +34,37 @@ def connect(
 ) -> Client:
     """Connects to Redis. The client is thread-safe, and can be used after a fork.
 
+    The URL takes these parameters. Percent-encode special characters in a password.
+
+    - `ns` and `shards` choose the namespace and its number of shards.
+    - `durability=replicas` turns on the mode `on` of `coordq durability`. `durability=optional`
+      allows a new namespace on a server that would lose it in a crash.
+    - `password_file` names a file with the password, which a process reads when it starts to
+      connect. For a password that changes while the process runs, use a credential provider.
+    - `ssl_ca_certs` names a private certificate authority, and `ssl_certfile` and `ssl_keyfile` a
+      client certificate. `ssl_cert_reqs=none` encrypts without verifying the server, for a
+      self-signed certificate that you cannot obtain, as on Heroku.
+    - `sentinel_username`, `sentinel_password` and `sentinel_ssl=false` are for Sentinels whose
+      login or TLS settings differ from the primary's. Sentinels without a password need none of
+      them. The port of a Sentinel defaults to 26379.
+
+    If a Cluster names its nodes by IP address while its certificate has only a host name, as on
+    Azure, each node is verified against the host name in the URL. Each new TLS connection loads the
+    certificates again. That matters only if every request has a new event loop, so use `delay`
+    instead of `delay_async` in Flask's async views.
+
+    A credential provider's `get_credentials()` is called for each new connection, and again when a
+    login is rejected, so cache a token that is expensive to create. During a rotation, a client
+    keeps trying for its `redis_timeout` before it raises RedisAccessDenied, and a worker treats
+    that time as an outage. Workers get a provider only through the URL.
+
+    The embedded server belongs to a project, which is the nearest folder with a `pyproject.toml`,
+    `setup.py`, `manage.py`, `fleet.toml` or `.git`. A project that you move starts empty. The
+    server writes to disk before it answers, which can take a few milliseconds for each call. The
+    servers of tests and rehearsals do not wait for the disk. A command that falls back to the
+    embedded server says so on stderr, as long as no worker, plan or agent has used the namespace.
+    Commands do not see `coordq.configure`, so prefer COORDQ_URL.
+
     Args:
         url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
             redis+cluster://h1,h2 or fake://. `valkey` may stand for `redis`. If omitted, the URL

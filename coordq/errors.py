@@ -79,7 +79,11 @@ class InvalidOption(InvalidInput):
 
 
 class PayloadTooLarge(InvalidInput):
-    """Arguments or a result are too large. Values over 1 MiB need COORDQ_BLOB_URL."""
+    """Arguments or a result are too large. Values over 1 MiB need COORDQ_BLOB_URL.
+
+    A task whose result is too large fails with the reason `result-too-large`. Checkpoints,
+    messages, signals and the arguments of schedules never use the blob store.
+    """
 
 
 class InvalidFlow(InvalidInput):
@@ -113,7 +117,18 @@ class NoRoute(NotFound):
 
 
 class RedisUnreachable(CoordqError, ConnectionError):
-    """Redis did not answer in time. Check that it runs, and its URL."""
+    """Redis did not answer in time. Check that it runs, and its URL.
+
+    A call raises this after its `redis_timeout`, whether Redis refuses connections or is silent.
+    Until then, coordq tries new connections at random intervals, and looks for a new primary. A
+    blocking call's own timeout is added, so `result(timeout=5)` ends within 15 seconds by default.
+    The sync client cannot interrupt a DNS lookup or a credential provider. With a long
+    `redis_timeout`, a write that was sent but not answered still raises after 50 seconds, because
+    Redis recognizes a repeated write for only a minute. Reads wait for the whole timeout.
+
+    In a handler, steps, spawns, `delay` and calls through `ctx.client` or `ctx.memory` wait for
+    Redis without a limit. A client that the handler opens itself has its own `redis_timeout`.
+    """
 
     exit_code = 4
 
@@ -131,7 +146,14 @@ class ColdStoreUnreachable(CoordqError, ConnectionError):
 
 
 class BlobStoreUnavailable(CoordqError, ConnectionError):
-    """The store of large values cannot be reached, or is full. Check COORDQ_BLOB_URL."""
+    """The store of large values cannot be reached, or is full. Check COORDQ_BLOB_URL.
+
+    Clients also raise this while the bucket or folder does not exist. Workers wait for the store
+    instead, without using up attempts.
+
+    Each value is checked against its SHA-256 hash when it is read, so a damaged file is reported as
+    `blob-lost`, like a missing one. Restore the file or object, and retry the task.
+    """
 
     exit_code = 4
 
@@ -224,7 +246,25 @@ class WrongColdStore(Refused):
 
 
 class NotReplicated(RedisUnreachable):
-    """Too few replicas of Redis confirmed in time. Retry the call. Facts: ids."""
+    """Too few replicas of Redis confirmed in time. Retry the call. Facts: ids.
+
+    A call that was under way when the replicas stopped answering may have taken effect. Once a
+    client knows that the replicas are missing, it sends no further writes. Repeat a call like this:
+
+    - An enqueue: pass the same ID or unique key. If you gave no ID, `ids` has those that coordq
+      chose.
+    - `flows.run`: pass the same result of `flow.compile()` each time.
+    - `bus.publish` and `bus.send`: pass the same `id` and `once=True` each time, including the
+      first.
+    - `sessions.open`: pass the same `id` each time.
+    - `session.say`: call it again on the same object, before you say anything else.
+    - `tasks.approve` and `tasks.reject`: call it again on the same client, and pass `request`, so
+      that a late repeat cannot answer the task's next question.
+    - `tasks.signal_with_start`: pass the same `idempotency_key`.
+
+    A repeat of `bus.publish_many`, `bus.route` or `tasks.signal` may be received as well as the
+    first call.
+    """
 
 
 class UnrecognizedData(CoordqError):

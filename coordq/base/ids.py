@@ -104,6 +104,8 @@ def new_id(shard: int = 0) -> str:
 
     A clock that steps back does not break the order: the last millisecond is used until the clock
     has caught up.
+
+    An id begins with its creation time, so keep the last characters if you shorten it for a log.
     """
     return _generator.get().new_id(shard)
 
@@ -140,7 +142,12 @@ def is_id(text: str) -> bool:
 
 
 def new_uuid(shard: int = 0) -> UUID:
-    """Returns a new id as a UUID. Use it in place of `uuid4()` to choose the `id=` of a task."""
+    """Returns a new id as a UUID. Use it in place of `uuid4()` to choose the `id=` of a task.
+
+    The client, `depends_on`, the command line, the dashboard, the HTTP API and MCP accept such a
+    UUID wherever they take an id, as an object or a string. They always return ids in the usual
+    form.
+    """
     return id_to_uuid(new_id(shard))
 
 

@@ -25,19 +25,31 @@ SETTINGS = {
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
     "TENANT": "The tenant of code outside tasks. A worker sets it for a task's subprocesses.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",
-    "WORKSPACE_DIR": "Where the workspaces of tasks are created. Defaults to the temporary folder.",
+    "WORKSPACE_DIR": (
+        "Where the workspaces of tasks are created. Defaults to the temporary folder. It must be "
+        "an absolute path on a local file system, and the same on all workers."
+    ),
     "CONSENSUS": "The address of etcd. Without it, consensus uses the namespace's Redis.",
     "CONSENSUS_PASSWORD": "The password of etcd, if its address has `***` in its place.",
     "GOSSIP": "The gossip members to join. Defaults to those that are registered in Redis.",
     "GOSSIP_KEY": "The key that encrypts gossip.",
     "GOSSIP_KEY_FILE": "A file with that key. It takes precedence over `COORDQ_GOSSIP_KEY`.",
-    "GOSSIP_SLOWDOWN": "Multiplies the intervals of gossip, for large fleets. 1 (default) to 100.",
+    "GOSSIP_SLOWDOWN": (
+        "Multiplies the intervals of gossip, for large fleets. 1 (default) to 100. With 4, "
+        "members send a quarter as many packets, and news of a death takes four times as long. So "
+        "do a client's first broadcast, leaving, and the five seconds before a member counts as "
+        "dead. Tasks are recovered as fast as before. You can change the factor in a rolling "
+        "restart, but expect more false suspicions until all members use the same one."
+    ),
     "JUDGES_FILE": "The signed list of judges. Without it, the list is kept in etcd.",
     "OPERATOR_PUBLIC_KEY": "The key that must have signed the list of judges.",
     "MEMORY_STORE": "Where long-term memory is kept: a Postgres or SQLite URL, or `redis`.",
     "MEMORY_EMBEDDER": "How memory is searched: `semantic`, a model name, `lexical` or `none`.",
     "ROUTING_EMBEDDER": "How texts are routed: `semantic` (default), a model name or `lexical`.",
-    "SEMANTIC_MODEL": "A fastembed model or a folder. Defaults to `Xenova/all-MiniLM-L6-v2`.",
+    "SEMANTIC_MODEL": (
+        "A fastembed model or a folder. Defaults to `Xenova/all-MiniLM-L6-v2`. On a machine "
+        "without a network, name a folder with `onnx/model.onnx` and the tokenizer's files."
+    ),
     "LUA_DIR": "A folder from which to load the Lua scripts, for coordq's own tests.",
 }
 """The description of each setting.

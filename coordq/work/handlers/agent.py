@@ -68,6 +68,31 @@ _PER_FUNCTION_ARGUMENTS: Final = ("name", "schedule", "batch", "validate_by")
 class Agent:
     """A named group of handlers.
 
+    **Task names.** Workers compare the names of their tasks and schedules with those of all other
+    running workers, and exit if two functions have the same name. Give one task another `name`, or
+    give each service its own namespace. These rules apply:
+
+    - Agents with the same name are one agent, whichever release they belong to.
+    - Different agents may share a task name if each has a role or capabilities, or if one worker
+      loads both. A call that requires no role or capability can then run on either agent.
+    - Agents in one worker may share a task name if they use the same function. Different functions
+      must require the same arguments, and each agent needs a role or capabilities.
+    - Roles do not let agents share a schedule name. A schedule can move between agents that one
+      worker loads.
+
+    A service that has no running worker is not part of this check, and a worker that was cut off
+    from Redis can take 30 seconds to notice a conflict.
+
+    With `qualified_names`, import a module by the same path in all processes. A file that you run
+    as a script gets the name by which a worker would import it, and not `__main__`. A task whose
+    path is longer than 100 characters needs a `name`.
+
+    **The breaker.** With `breaker`, a run counts as failed if it ends with an exception or a
+    timeout, whether or not it is retried. A `Reject`, invalid arguments, a cancellation and a total
+    timeout do not count. While the breaker is open, routed messages skip the agent, but its tasks
+    still run. Do not also wrap calls to the agent in a `guard` of the same name, or each call is
+    counted twice.
+
     Args:
         name: The name of the agent.
         role: The agent's role. A task that requires a role runs only on agents with that role.
@@ -203,7 +228,42 @@ class Agent:
     ) -> Any:
         """Registers a function as a task: `@agent.task` or `@agent.task(timeout=30, ...)`.
 
-        Omitted options come from the agent's `task_defaults`.
+        Omitted options come from the agent's `task_defaults`. A method cannot be a task, so write a
+        function that loads the object and calls it.
+
+        **Decorators.** The worker calls the decorated function, and coordq takes the name and the
+        parameters from the wrapped one. Required parameters are passed by position, and the others
+        by keyword. If a decorator adds arguments, such as a database session, or takes some of its
+        own, set `check_hints=False`.
+
+        If a decorator does not use `functools.wraps`, coordq looks for the one function that its
+        `wrapper(*args, **kwargs)` refers to. If there are several, the task needs a `name`, and the
+        wrapper gets the arguments as plain JSON.
+
+        A `def` wrapper around an async function runs in a thread, and a coroutine that it returns
+        is awaited. If the async function takes a `ctx`, the wrapper runs on the event loop and must
+        return the coroutine.
+
+        **Type hints.** A hint may name a type that is defined further down, that comes from a
+        circular import, or that is imported under `if TYPE_CHECKING:`. coordq resolves it when the
+        task is first enqueued or a worker starts, and runs that import then.
+
+        With `check_hints=False`, each parameter takes any JSON value, and the result is plain JSON.
+        A missing or unknown argument of a function without decorators is still an error. If a hint
+        names a UUID, date, time, timedelta or decimal, a string in exactly that format is still
+        converted. Instances of a hinted dataclass or pydantic model are restored too, provided that
+        the hints of their fields are exact, and are stored with the extra key `$typed`. A
+        dictionary stays a dictionary, and so does the result of another task in a flow. To pass
+        bytes, a set, a path or a `dict[int, str]` directly, or to get a result back as its class, a
+        task needs `check_hints=True`.
+
+        **Isolation.** With `isolation="process"`, the task's subprocesses are killed with it. If
+        the task will not run again, a handler that takes `ctx` first gets `CancelledError`, and up
+        to three seconds to begin its clean-up steps.
+
+        **Validation.** With `validate_by`, `validate` runs as a child task, so the first task
+        occupies no worker meanwhile, and both share a budget. A rejection uses up an attempt, its
+        error contains the note, and the retry repeats the task's steps.
 
         Args:
             name: The task's name. Defaults to the function name, prefixed with the module path if
@@ -221,9 +281,9 @@ class Agent:
             check_hints: Whether arguments are checked against the type hints. Defaults to True.
                 With False they are passed as they are, which helps if the hints are wrong. Hints
                 then still restore UUIDs, dates, times, decimals, dataclasses and pydantic models.
-            check_files: Whether the task is held on a worker that lacks files which its finished
-                steps have written below the worker's folder. Defaults to True. Use False if those
-                files are only scratch.
+            check_files: Whether the task is held on a worker that lacks what its finished steps
+                have done to files outside a workspace. Defaults to True. Use False if those files
+                are only temporary. `Context.workspace` says what the check sees.
             validate_by: The role of another agent, which must accept each result. That agent's task
                 `validate(task, args, result)` returns true, false, or {"ok": ..., "note": ...}.
                 Otherwise the attempt fails with CoordqError (result-rejected).
@@ -298,6 +358,8 @@ class Agent:
         dishonest agent. Only True accepts it. Any other result rejects it, and so do an exception
         and an answer that the type hint would reject or change. Only `coordq judges run` calls it.
 
+        The handlers of a judge have no `ctx.client`, so pass them what they need as arguments.
+
         Args:
             task: The name of a task that this agent has defined before.
             timeout: Seconds after which the answer counts as rejected. 0 means no limit.
@@ -354,6 +416,31 @@ class Agent:
 
         The decorator can be stacked, and each one has its own options. The topics of a function
         share one group, so a message that matches several patterns is handled once.
+
+        The fields of a message become the listener's arguments, and fields without a parameter are
+        ignored. A parameter named `body` gets the whole message. So does a listener's only argument
+        if its type is a model, as in `event: Order`, unless the message has an object in a field of
+        that name.
+
+        Listeners that name the same `group` get one copy of a message between them. A worker does
+        not start if that leaves a listener without any topic. `client.bus.delete_group` says what
+        happens to the group of a listener that you rename or remove.
+
+        In a durable listener, `ctx.message`, `ctx.session` and `ctx.reply` work as in a plain one,
+        and a replay repeats no turn or reply. The message stays unacknowledged until its task has
+        ended, without holding a worker. If the task fails or is cancelled, the asker gets
+        AskFailed, and retrying the task sends no second reply. Its `result_ttl` is at least ten
+        minutes. A durable listener of coordq's own events starts its tasks in no particular order,
+        and gets no events about those tasks.
+
+        The sender's budget stops a durable listener's model calls, spawns and steps with `limits`.
+        It stops another step only once the step's function has called `ctx.spend` in that worker
+        process, so a listener that pays for nothing is never stopped.
+
+        A deploy may add or remove `durable=True`, or rename the function. A task whose listener is
+        gone is cancelled some minutes after the last old worker has stopped, and the new listener
+        gets its message from the start. So does a stand-in, which in turn finishes its own tasks
+        when the agent is back.
 
         Args:
             pattern: One or several topics; `*` stands for one word, `**` at the end for any number.

@@ -130,6 +130,31 @@ def get_client() -> Client:
     setting `COORDQ`, or else from `COORDQ_URL`. In a worker it is the worker's client, and in a
     test with an `InlineRunner` it is the runner's. Threads and forked processes may use it.
 
+    Calls that arrive during the first one wait for its connection, so a script can begin with
+    `asyncio.gather` over thousands of `delay_async` calls.
+
+    **Without a URL**, it uses the project's embedded server. It logs one warning if no worker has
+    declared the task there, unless `COORDQ_URL` is `embedded://`. In a Kubernetes pod, enqueueing
+    raises `no-redis-url` instead, because no other pod would see the task. It works once a worker
+    has used the embedded server, and waits for one as long as the client's `redis_timeout`. You can
+    also start with `coordq enqueue` in the folder of the file that defines the task.
+
+    **In a worker**, `coordq.connect()` and the threads of a handler use the worker's URL and
+    namespace, even if those came from `--url` and `--namespace`. Subprocesses inherit them as
+    `COORDQ_URL` and `COORDQ_NAMESPACE`. They get the password only if you have put it into the
+    worker's `COORDQ_URL`, directly or with a `.env` file. A password from `--url`, a fleet file or
+    your settings is replaced by `***`.
+
+    **In a server that forks**, such as Gunicorn with `--preload` or uWSGI without `lazy-apps`, you
+    can use a client while your application is imported. Each forked process opens connections of
+    its own. With uWSGI before 2.0.27, set `enable-threads`, because subscriptions, plans and
+    consensus use threads.
+
+    Fork before other threads start to use coordq. If one thread forks while another makes the
+    process's first call, the new process can hang. A subscription, an open plan, and an event loop
+    on which an async client has been used stay with the process that opened them. In a forked
+    process they raise ClientClosed, so open them after the fork.
+
     Raises:
         InvalidOption: Django's setting `COORDQ` is not valid.
         CoordqError: The first call can raise any error of `coordq.connect`.

@@ -196,6 +196,60 @@ class TaskFunction[**P, R]:
 
     `@agent.task` creates these objects. In a type hint, `TaskFunction[[str], int]` is a task that
     is enqueued with a string and returns an integer, and `TaskFunction[..., Any]` is any task.
+
+    **Type checkers** follow the arguments, options and results of its methods. To share options
+    between calls, annotate the dictionary as `TaskOptionsDict`. Type checkers cannot follow an
+    editable install of coordq, so install it without `-e`, or set `MYPYPATH` to its checkout. The
+    following are checked only at run time:
+
+    - Arguments in a dictionary, as in `ctx.spawn`, `flow.task` and `client.tasks.enqueue`. The
+      results of these tasks have the type `Any`.
+    - The options of messages and schedules, and of `flow.chain`, `flow.group` and `flow.timer`.
+    - The arguments in a direct call of a batch handler.
+
+    **Arguments** are encoded as JSON, decoded again, and compared with the original. A value that
+    would not arrive unchanged is rejected, such as an instance of a subclass that the hint does not
+    name. The values of `*args` are stored as a list under the name of that parameter, so give that
+    list when you enqueue by name, in a flow or in a schedule.
+
+    A datetime keeps its named time zone, and a pydantic model knows which of its fields were set,
+    so `exclude_unset=True` works. This also holds for the arguments of `continue_as_new`, the
+    result of a step and a message to a listener. For a task, these details travel in the header
+    `coordq-details`.
+
+    A dataclass is instantiated again in the worker, so its `__post_init__` runs there too, and
+    fields with `init=False` are not sent. If that method raises, the task has invalid arguments,
+    and its handler is not called. Django's lazy translations need no hint, and are translated into
+    the language that is active when you enqueue.
+
+    **Results** are only JSON, so their datetimes have an offset from UTC instead of a zone. A model
+    in which every field defaults to None counts as a partial update, and its unset fields are left
+    out. In any other model, all fields arrive as set. A dictionary's integer keys become strings,
+    unless a checked return hint such as `dict[int, str]` restores them. A result cannot be a
+    `SecretStr`.
+
+    **Secret arguments** are masked wherever a page, a command or a server shows the arguments of a
+    task, a schedule or a plan's item, even with `--json`. True, False and None are shown. Pages and
+    commands also mask `password=...` and the other secret names inside a string, as in a URL's
+    query. `client.tasks.get`, a retry and an agent that claims the task get the real values. The
+    command line and the servers reject a call into which you have copied masked arguments.
+
+    For a `SecretStr` you can also pass a plain string, which is all that the items of a plan take.
+    The header `coordq-secrets` has the names of these fields, and other fields of the same name in
+    that task are masked too. If you enqueue a plain string by name before any worker has declared
+    the task, it is masked only by its name until then.
+
+    Workers also replace the values in error messages, tracebacks, progress reports, `ctx.log`,
+    records of `logging` and Sentry's events. That works for values of at least four characters,
+    whether they appear literally, URL-encoded or escaped by `repr`, and for each line of a value.
+    It does not work for a value that your code has otherwise truncated or encoded. The default of a
+    secret parameter is replaced too, but not the default of a field in a model. A short secret of
+    only lowercase letters may remain visible as a dict key in a log record or an exported journal.
+
+    The agent adapters replace the values in their events for a chat page, but not in the model's
+    text. If a tool changes a field of its context that has a secret name, the dashboard and
+    `coordq show` mask the new value, but Redis and an exported journal still have it. Results,
+    output, proposals and messages reach their receivers unchanged.
     """
 
     __name__: str
@@ -274,13 +328,21 @@ class TaskFunction[**P, R]:
         return self.name, dict(bound), dict(fill_keys(self.name, bound, options))
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]:
-        """Enqueues a call with these arguments, using [the default client][coordq.get_client].
+        """Enqueues a call with these arguments, using the default client (`coordq.get_client`).
 
         Inside a Django transaction, the task is enqueued on commit. Until then the
         handle has only its `id`, and a task with a unique key has no `id` yet.
 
         The call blocks until Redis has answered, even if you await it. Async code should use
         `delay_async`.
+
+        If an async handler blocks its event loop in this way while the same process has to stop a
+        task with an ordered key or a concurrency limit of 1, the call raises RedisUnreachable
+        instead of waiting longer. `await task.delay()` returns an async handle.
+
+        Inside a task, the new task has the same tenant and counts against the same budget, unless
+        the call sets its own. It has no parent, and a retry enqueues it again unless a step or wait
+        has followed the call.
 
         Raises:
             InvalidArguments: The arguments do not match the handler. Nothing was sent.

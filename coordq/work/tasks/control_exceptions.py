@@ -49,6 +49,9 @@ class Retry(ControlException):
     letter.
 
     With `raise Retry(...) from error`, logs, lists and hooks report `error`.
+
+    In an `except` block, a `Retry` without a reason reports the current exception even without
+    `from`.
     """
 
     def __init__(self, after: Duration | None = None, reason: str = "") -> None:
@@ -73,6 +76,10 @@ class RateLimited(ControlException):
 
     This does not count as an attempt.
 
+    The handler starts from its first line. To repeat only the failed call, wrap each call in
+    `ctx.step`, and raise this inside the step's function. An `except` block around the step is
+    reached only when the step has used up its attempts.
+
     Args:
         key: A limit, such as `openai` or `openai:gpt-4`, that is paused for the whole fleet
             meanwhile. By default, this is the step's first limit, or else the task's first limit.
@@ -89,7 +96,11 @@ class RateLimited(ControlException):
 
 
 class Reject(ControlException):
-    """Make the task a dead letter at once, with this `reason`."""
+    """Make the task a dead letter at once, with this `reason`.
+
+    `raise Reject(reason) from error` keeps your reason as the message, and the traceback shows
+    `error`.
+    """
 
     def __init__(self, reason: str) -> None:
         self.reason = check_is_text("reason", reason)

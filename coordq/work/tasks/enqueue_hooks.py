@@ -29,9 +29,15 @@ class OutgoingTask:
 
     name: str
     arguments: dict[str, Any]
-    """The JSON arguments by parameter name. In a flow, other tasks' results are not included."""
+    """The JSON arguments by parameter name. In a flow, other tasks' results are not included.
+
+    A dataclass is a dictionary here, and a path or a date is a string.
+    """
     options: dict[str, Any] = field(default_factory=dict)
-    """The options that were given; the others have their defaults."""
+    """The options that were given; the others have their defaults.
+
+    They include the options of the flow or of `enqueue_many`, such as `options.get("headers")`.
+    """
 
     def set_header(self, name: str, value: str) -> None:
         """Sets a header, a short string that the handler can read from `ctx.headers`."""

@@ -83,7 +83,18 @@ class Task(JSONFields):
     result: Any = None
     """What the handler returned, once the task has succeeded."""
     error: dict[str, Any] | None = None
-    """The last error: type, message, traceback, reason."""
+    """The last error: type, message, traceback, reason.
+
+    The traceback is missing if no exception was raised, as for a task that has expired.
+
+    A task or step that will be retried stores only the type, the first 240 bytes of the message,
+    and three frames: the first one and the last two. The worker's log, the hooks `on_error` and
+    `on_retry`, and traces get the whole error. An error without a traceback, such as the text that
+    an outside agent passes to `fail`, keeps its whole message.
+
+    A dead letter keeps the last 8 KB of its traceback, or only the short form if Redis is nearly
+    full.
+    """
     progress: dict[str, Any] | None = None
     position: int | None = None
     """The number of tasks ahead of this task in the Redis list where it waits.

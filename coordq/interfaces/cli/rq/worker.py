@@ -113,7 +113,66 @@ def rq_worker(cli: GlobalOptions, **options: Any) -> None:
 
     --url defaults to COORDQ_URL, the Redis of a Django or Flask project, RQ_REDIS_URL or
     redis://localhost:6379.
-    """
+
+    \f
+    **Versions.** The extra `rq` replaces an RQ older than 2.12 with the newest one, which lacks
+    some older methods, such as `job.get_id()`. Installing coordq without this extra leaves your RQ
+    as it is.
+
+    **django-rq and Flask-RQ.** The worker takes the connection, the queues, the classes, the
+    serializer and the exception handlers from django-rq's settings, unless you override them with
+    options. All queues of one worker must be in the same database. A project that also has coordq's
+    own tasks needs a second worker for them.
+
+    If something has to happen before `django.setup()`, such as reading a `.env` file, put it into a
+    module for `--preload`. If your project has its own `rqworker` command, coordq warns that it
+    does not run it. Move what else that command does to such a module, or to your deploy script.
+
+    **RQ's options.** Use `--processes 4` for `rq worker-pool -n 4`, and `--fair` for
+    `--dequeue-strategy round_robin`. Instead of `--max-jobs`, `--max-tasks-per-child` replaces the
+    process. Instead of `--config` or a script that sets up Sentry, `--preload` imports a module,
+    but reads no settings from it.
+
+    Each job runs in a fork, so preload modules that are slow to import. Do not open connections in
+    such a module, because all jobs would share them.
+
+    A `--worker-class` must extend RQ's methods by calling the inherited ones, and cannot change how
+    jobs are taken or stopped. The worker rejects other classes, such as `SpawnWorker` and
+    `HerokuWorker`, and names the method.
+
+    **Running jobs.** A process takes a job only when it is free, and holds it under a lease. A
+    killed job starts again without using its `Retry`, and a worker that has lost its job cannot
+    store a result. `job_timeout` also ends a job that is stuck in C code. The first SIGTERM lets
+    the job finish, and a second one puts it back in its queue.
+
+    A job continues while Redis does not answer, and is killed if Redis then says that another
+    worker has taken it over. While Redis is at `maxmemory`, no job starts or ends, and jobs wait
+    without using an attempt.
+
+    RQ's jobs are pickles, so anyone who can write to Redis can run code on your workers, as with
+    `rq worker`.
+
+    **Inspecting jobs.** Use RQ's own tools to see waiting jobs and results. coordq's commands and
+    its dashboard do not read RQ's jobs, and do not accept their IDs.
+
+    Each run of a job is a task named `rq.job`, in the queue `rq:` followed by the name of RQ's
+    queue. So `coordq list --queue rq:default` lists the runs, and `coordq show` prints the ID of
+    the job among a run's arguments. `coordq cancel` with the ID of a running task stops its job.
+    You can run a failed job again with `rq requeue`, or with `coordq retry` and the ID of its task.
+
+    `coordq queue pause rq:default` keeps coordq's workers away from one queue, while `rq suspend`
+    stops all workers. The backlog for autoscaling includes the jobs that wait in RQ's queues.
+
+    **Going back to RQ.** If workers were killed instead of stopped, wait 10 seconds and run this
+    command once with `--burst`, or RQ fails their jobs as abandoned.
+
+    **Limitations.** A job's callbacks may run more than once, and a worker that is killed just
+    after the commit loses the job's webhook. A scheduled job can be enqueued twice if one of RQ's
+    own schedulers freezes for a minute. Jobs that `rq worker` takes follow RQ's rules.
+
+    If no coordq worker comes back within 90 seconds of a crash, RQ may fail the job as abandoned
+    and call its failure callback, even though the job runs again later.
+    """  # noqa: D301 - click's markers
     export_consensus_url(cli)
     rq = take_rq_settings(options)
     start_worker(cli, options, targets=(), url=_redis_url(cli, rq), rq=rq, concurrency=1)

@@ -188,7 +188,7 @@ _TENANT_COLUMNS: Final[Columns[TenantView]] = (
 
 @tenant_command.command("list")
 def tenant_list(cli: GlobalOptions) -> None:
-    """List all known tenants."""
+    """List all known tenants, with their weights and their ready and scheduled tasks."""
     tenants = cli.client.tenants.list()
     empty = "There are no tenants: tasks name theirs with --tenant."
     cli.print_table(tenants, _TENANT_COLUMNS, empty=empty)

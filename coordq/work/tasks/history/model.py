@@ -49,7 +49,14 @@ def failure_as_error(failure: AttemptFailure) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class TaskSummary(JSONFields):
-    """A task that has ended, without its arguments and its result."""
+    """A task that has ended, without its arguments and its result.
+
+    A summary has the latest 25 errors, with the first 300 bytes of each message, in which secret
+    arguments are masked. Its cost leaves out what a run had spent when its worker crashed or lost
+    the claim. The task's budget, its limits and the costs of its stored steps still include that
+    spending. The errors include restarts, which use no attempt and have `is_restart`. Their reason
+    is `crashed` if the task may have been the cause, and otherwise `interrupted`.
+    """
 
     JSON_HIDDEN: ClassVar = ("spec", "had_output")
     JSON_PROPERTIES: ClassVar = ("name", "queue", "tenant", "job_id", "created_ms")

@@ -152,7 +152,17 @@ def retry_command(
     With --from, the task must be held or have ended, possibly with success. The command first
     prints the steps that will run again, and asks for confirmation on a terminal. Without --from, a
     held task is replayed against the current code, and stays held if the mismatch remains.
-    """
+
+    \f
+    STEP is a key that `coordq show` lists. If several steps have that key, add the number, as in
+    `search#2`. A step inside another is `outer/inner`. The names under which an agent's calls are
+    listed work too, as in `--from 'tool refund #2'`. With `--state held --name NAME --from STEP`,
+    the command shows what will run again and in how many tasks, and needs --yes if it cannot ask
+    you.
+
+    With --budget, earlier spending still counts. Messages that became dead letters because of that
+    budget are delivered again, even if the task itself has succeeded.
+    """  # noqa: D301 - click's markers
     if dry_run and from_step is None:
         raise click.UsageError("--dry-run needs --from.")
     if bool(state) != bool(name) or bool(ids) == bool(name):
@@ -231,7 +241,10 @@ def resume_command(
     confirmation. `coordq show` later reports who resumed the task.
 
     A task that is merely waiting needs no resume. It continues by itself when its wait ends.
-    """
+
+    \f
+    A step whose stored result no longer matches its type runs again.
+    """  # noqa: D301 - click's markers
     if bool(ids) == bool(name):
         raise click.UsageError("Give either IDs, or --name.")
     tasks = cli.client.tasks

@@ -82,7 +82,15 @@ def enqueue_command(
     strings. KEY:=VALUE must be JSON, as in amount:=0.50. KEY=@FILE reads the value from a file.
 
     The task gets the options of its decorator, unless you override them here.
-    """
+
+    \f
+    Write dates and times as `2031-03-01`, `2031-03-01T09:30` and `09:30`. A `datetime` also takes a
+    Unix timestamp, and a `timedelta` takes seconds. Digits such as `20310301` or `930` are rejected
+    for a date or a time, however the task is enqueued. Without a hint, `02134` stays a string.
+
+    With `--file`, all lines are checked first. If any line is invalid, nothing is enqueued, unless
+    you pass `--skip-invalid`.
+    """  # noqa: D301 - click's markers
     options = to_options(chosen)
     if file is not None:
         if pairs or args is not None or wait or wait_timeout or signal or "id" in options:

@@ -105,7 +105,19 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
 
     --search ignores case in the arguments, but a unique key must be given exactly and in full. It
     never matches a secret, and looks at up to 100,000 tasks for one page.
-    """
+
+    \f
+    --since and --until refer to the time at which a task entered its present state. They take a
+    time such as 2026-01-31T18:00, or a duration such as 2h for two hours ago. --state retrying
+    includes a task whose step has raised, and a task that snoozes after an earlier error. Once the
+    retry is due, the task is listed as ready.
+
+    --search finds the text anywhere in the arguments' JSON, so 123 also finds 51234. To find one
+    argument's value, search for '"order": 123'. The command prints a --cursor if there are more
+    tasks to search, and filters such as --name and --queue make it faster. The unique key of a task
+    that has secret arguments is not searched. Tasks whose arguments have expired, were deleted or
+    are in the blob store are not found, not even by their key.
+    """  # noqa: D301 - click's markers
     from coordq.interfaces.text_search import describe_search, text_filter
 
     filters = read_filters(cli, options)
@@ -288,7 +300,12 @@ def result_command(
     prints one line for each item of the stream, and one for the result.
 
     The exit code is 1 if the task failed or was cancelled.
-    """
+
+    \f
+    With --follow, control characters in text are escaped. A terminal cannot take text back, so a
+    drop is reported on stderr. If the output is no longer kept, the command says so on stderr and
+    prints only the result, or fails with --json.
+    """  # noqa: D301 - click's markers
     with (
         explaining_missing_task(cli.client, task_id, "show"),
         explaining_wait(cli, why_task_waits, task_id, timeout),
