@@ -42,7 +42,45 @@ _log = logging.getLogger("coordq")
 
 @dataclass(frozen=True, slots=True)
 class DataLoss(JSONFields):
-    """A period whose writes Redis has lost or may have lost. `str()` describes it in a sentence."""
+    """A period whose writes Redis has lost or may have lost. `str()` describes it in a sentence.
+
+    Workers and supervisors write a mark to each shard about once a second, and a client does so at
+    its first call. If a mark that a process has seen disappears, the loss is certain. In an idle
+    fleet, the lost writes may have been only marks and heartbeats, which is usual after the crash
+    of a Redis that has only snapshots. Without workers and supervisors there are few marks, and the
+    period may be much longer than the loss.
+
+    Every other restart or failover is a possible loss, which becomes certain if another process
+    finds that its mark is gone. These changes are not reported, unless a mark is missing:
+
+    - A failover while calls waited for all connected replicas, or with `durability=replicas`, to a
+      server that was already running at the last mark.
+    - A restart of the embedded server, unless a power loss has damaged its file.
+    - The move of a shard to another node of a Cluster.
+    - A restart after the workers and supervisors were stopped, as by `docker compose down`, if the
+      data ends with their stop.
+    - A restart within 15 seconds, if the process that wrote the last mark finds it there within 10
+      more seconds.
+    - A restart from the append-only file within 15 seconds of the last mark, while no worker or
+      supervisor was running.
+
+    A longer outage while the fleet is running is reported as a possible loss. So is the restart of
+    a server that is known to have taken part in replication.
+
+    Two losses look like a clean restart, and raise no alert. One is the return to a snapshot that
+    was taken while the fleet was stopped, if no process remembers a later mark. The other is the
+    loss of less than a second by a Redis that is killed right after a snapshot, or while its disk
+    is stalled. TaskNotFound and FlowNotFound still name the restart.
+
+    Only a process that was connected beforehand notices an emptied Redis, an embedded server with
+    older data, or the promotion of a replica that was cut off. A client notices a loss at its next
+    enqueue, or when it cannot find a task. A Redis user who only reads sees a loss, but cannot
+    store the report for others.
+
+    If a `maxmemory-policy` that evicts is set later, running processes report a possible loss for
+    as long as it stays, and a certain loss once Redis has evicted a key. That key may have belonged
+    to another application. Set the policy back to `noeviction`, and enqueue again what is missing.
+    """
 
     shard: int
     since_ms: int

@@ -11,6 +11,9 @@ Together they form a *round*, which is repeated until all required replicas have
 wait too, since they could return data that a failover would lose. On a shard whose calls have not
 had to wait, the first round is only the script.
 
+The wait is in the engine, so that no feature can forget it. In the mode `auto` it does not count
+towards a call's timeout, because each short timeout would turn a replica's failure into errors.
+
 This module contains the logic, and `protocol.py` does the I/O.
 """
 

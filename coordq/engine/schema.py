@@ -1,7 +1,8 @@
 """Checks that a server is safe to use, and that a namespace has the expected layout.
 
 The *layout* is the schema version of the key space and the shard count, stored in `meta` on shard
-0. A client rejects any other schema version, so changing the key space requires a new namespace.
+0. A client rejects any other schema version. Stored data must open in every later release, so a new
+schema version needs a tested migration; see docs/production/upgrading.md.
 """
 
 from __future__ import annotations

@@ -46,6 +46,42 @@ def instrument(tracer_provider: TracerProvider | None = None) -> None:
     Call it in the application, and in the module that defines the tasks of a worker. The call is
     not needed when `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_TRACES_EXPORTER` is set.
 
+    Workers and commands turn tracing on if one of those variables or
+    `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is set. Spans are sent over HTTP, unless
+    `OTEL_EXPORTER_OTLP_PROTOCOL` is `grpc`. `OTEL_TRACES_EXPORTER=console` prints them instead.
+    `OTEL_PYTHON_DISABLED_INSTRUMENTATIONS=coordq` turns off coordq's spans, and keeps those of
+    other libraries. Workers under `coordq fleet up` inherit its variables, and a group can set its
+    own, as in `environment = { OTEL_SERVICE_NAME = "mail" }`. No task fails when the collector is
+    down, but its spans are lost.
+
+    Spans follow OpenTelemetry's conventions for messaging. They are named after their task or
+    topic, `messaging.destination.name` has the queue, and `messaging.message.id` the ID of the task
+    or message. There are four kinds:
+
+    - `send` is for enqueueing, spawning, starting a flow and publishing.
+    - `process` is for each run of a task or listener. It has `coordq.task.name`, `coordq.attempt`,
+      `coordq.outcome`, `coordq.flow.id`, `coordq.tenant` and `gen_ai.agent.name`. A run that has
+      failed has the status "error" with the exception, and `coordq.step` and `coordq.step_attempt`
+      if a step has failed.
+    - `step` is for each attempt of a step, and is named after the first word of its key. It has
+      `coordq.step`, `coordq.step_attempt`, and in `coordq.step_cost` what the attempt has reported
+      with `ctx.spend`. Its `coordq.outcome` is `succeeded`, `failed`, `postponed` or `interrupted`.
+    - `route` is for a routing decision. It has `coordq.routing.route`, `coordq.routing.rule` and
+      `coordq.routing.score`.
+
+    One `process` span covers a run with its short waits and retries. After a longer wait, the
+    replay has a span of its own. Pydantic AI's spans for models and tools are left out of a replay.
+    Its span `invoke_agent` appears in each run, and its usage includes the replayed calls, so add
+    up the tokens of the `chat` spans instead.
+
+    The propagators that you have configured are used, and W3C Trace Context is always added. Set
+    `OTEL_PROPAGATORS=tracecontext` to leave baggage out. A worker without OpenTelemetry still
+    passes on the W3C headers.
+
+    If baggage has more than 8,192 characters, a warning is logged, and the task is enqueued without
+    all or some of it. A batch of several tasks runs without baggage, since they may belong to
+    different users. A message that one of its tasks publishes has the baggage of that task.
+
     Args:
         tracer_provider: Where the spans go. Default: the global provider, which the application
             may also set later.

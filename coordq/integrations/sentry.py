@@ -53,6 +53,11 @@ class SentryMiddleware(Middleware):
     Your application must call `sentry_sdk.init` when its tasks are imported, or nothing is sent.
     Put this middleware first, so that the others run inside its scope.
 
+    Each run's scope keeps the tags and breadcrumbs of concurrent tasks apart. An event has tags
+    such as `coordq.task_name`, and the event of a step also has `coordq.step` and
+    `coordq.step_attempt`. A step's last error sends no event if the handler catches it. If a call
+    of an `on_end` hook fails twice, Sentry gets a warning.
+
     Args:
         report_retries: Also send a warning for each failed attempt that will be retried. An
             explicit `Retry` is reported only if another exception caused it.

@@ -18,7 +18,7 @@ from coordq.engine.redis_url import CheckedProvider
 from coordq.engine.sync_engine import open_engine
 from tests.clusters import Cluster
 from tests.fixtures.processes import NewWorker
-from tests.pages import read_example
+from tests.pages import DOCS
 from tests.replicas import Sentinel
 from tests.servers import HOST, Server, binary_on_path, free_port
 from tests.tls import make_certificate, tls_proxy
@@ -179,7 +179,7 @@ def test_a_worker_and_its_children_follow_the_passwords(
 ) -> None:
     """The URL names the guide's provider and context. No running task is started again."""
     for file in ("redis_login.py", "redis_tls.py"):
-        (tmp_path / file).write_text(read_example("production/managed-redis", file))
+        (tmp_path / file).write_text((DOCS / "examples/production" / file).read_text())
     (tmp_path / "password").write_text("one")
     monkeypatch.setenv("REDIS_PASSWORD_FILE", str(tmp_path / "password"))
     monkeypatch.setenv("REDIS_CA", (tmp_path / "cert.pem").read_text())

@@ -21,13 +21,14 @@ from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.testing import InProcessWorker
 from tests.clusters import Cluster
 from tests.engine.embedded_helpers import is_gone
-from tests.pages import read_example
+from tests.pages import DOCS, read_example
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.blobs.support import LARGE, expire, sweep_later
 
-PAGE = "production/backup"
+PAGE = "production/durability"
+EXAMPLES = DOCS / "examples/production"
 pytestmark = pytest.mark.integration
 needs_cli = pytest.mark.skipif(not shutil.which("redis-cli"), reason="no redis-cli on PATH")
 agent = coordq.Agent("backup")
@@ -98,13 +99,14 @@ def _environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORDQ_BLOB_URL", f"{tmp_path}/stores/blobs")
     monkeypatch.setenv("COORDQ_MEMORY_STORE", f"sqlite://{tmp_path}/stores")
     Path("stores").mkdir()
-    Path("copy_namespace.py").write_text(read_example(PAGE, "copy_namespace.py"))
+    shutil.copy(EXAMPLES / "copy_namespace.py", ".")
 
 
 def follow(title: str, **variables: object) -> None:
-    """Runs the block of the page that has this title."""
+    """Runs the block of the page that has this title, or the example with this name."""
+    script = (EXAMPLES / title).read_text() if title.endswith(".sh") else read_example(PAGE, title)
     environment = os.environ | {name: str(value) for name, value in variables.items()}
-    subprocess.run(["sh", "-euc", read_example(PAGE, title)], env=environment, check=True)
+    subprocess.run(["sh", "-euc", script], env=environment, check=True)
 
 
 @needs_cli
@@ -160,7 +162,7 @@ def test_a_namespace_moves_to_a_cluster_and_is_restored_there(
     with Cluster(server_binary) as cluster:
         one_node = f"redis+cluster://{cluster.nodes[0].address}"
         follow("Copy a namespace", REDIS=old.url, NEW_REDIS=one_node)
-        follow("Back up a Cluster", PRIMARIES=" ".join(node.url for node in cluster.primaries))
+        follow("backup_cluster.sh", PRIMARIES=" ".join(node.url for node in cluster.primaries))
         snapshots = {node: (node.folder / "dump.rdb").read_bytes() for node in cluster.primaries}
         work.finish(cluster.url)
 

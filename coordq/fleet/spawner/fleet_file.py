@@ -104,11 +104,13 @@ class RestartConfig(Table):
     """How often the spawner restarts a worker that exited, before it gives up."""
 
     max_restarts: Annotated[int, whole(0, 1000)] = 5
+    """How many restarts a process may need within `window`."""
     window: Annotated[float, duration(1, DAY_S)] = 60.0
     """A process that needs more than `max_restarts` restarts within this time stays down."""
     initial_delay: Annotated[float, duration(0, 3600)] = 0.5
     """The delay before the first restart. It doubles with each further restart."""
     max_delay: Annotated[float, duration(0, 3600)] = 15.0
+    """The longest delay before a restart."""
 
     @model_validator(mode="after")
     def _check_window(self) -> Self:
@@ -165,24 +167,38 @@ class GroupConfig(WorkerKeys):
     """The settings of a process group: identical workers, or one process that runs judges."""
 
     targets: Targets
-    """Files, folders or modules with tasks, as for `coordq worker`."""
+    """Files, folders or modules with tasks, relative to the fleet file."""
     workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
-    """A fixed size; None when the group scales between `min` and `max`."""
+    """A fixed number of workers. Without this key and without `max`, the group has one."""
     min: Annotated[int, whole(0, WORKERS_MAX)] | None = None
+    """The fewest workers of a group that scales. Defaults to 1, and can be 0."""
     max: Annotated[int, whole(1, WORKERS_MAX)] | None = None
+    """The most workers. With this key, the group scales with its load."""
     zone: ZoneName | None = None
+    """The zone of these workers. Defaults to the zone of the file."""
     start_timeout: Annotated[float, duration(1, 3600)] = 60.0
     """How long a worker may take to become ready.
 
     A rolling restart aborts if a worker takes longer.
     """
     environment: Environment = Field(default_factory=dict)
+    """Environment variables for these workers, in addition to those of the file."""
     restart: RestartConfig = Field(default_factory=RestartConfig)
+    """How often a worker that has exited is restarted."""
     autoscale: AutoscaleConfig = Field(default_factory=AutoscaleConfig)
+    """When the group grows and shrinks. It needs `max`."""
     judges: AgentNames | None = None
-    """The agents to run as judges. Their keys and the judge list are created at the first start."""
+    """The agents to run as judges. Their keys and the judge list are created at the first start.
+
+    Each judge answers with the agent that has its name. The keys are written into a folder beside
+    the list. Keep both across deploys, keep the keys out of version control, and run this group on
+    only one machine. The fleet restarts judges like workers, and stops them after its workers.
+    """
     judge_key: FilledText | None = None
-    """The path of a judge's private key file. If set, the group runs that judge."""
+    """The path of a judge's private key file. If set, the group runs that judge.
+
+    Put that judge's `COORDQ_URL` into the group's `environment`.
+    """
 
     @model_validator(mode="after")
     def _check_judges(self) -> Self:
@@ -249,9 +265,13 @@ class SupervisorConfig(SupervisorKeys):
     """The supervisor that runs beside the groups."""
 
     enabled: Flag = True
+    """Whether the supervisor runs."""
     zone: ZoneName | None = None
+    """The zone of the supervisor. Defaults to the zone of the file."""
     environment: Environment = Field(default_factory=dict)
+    """Environment variables for the supervisor, in addition to those of the file."""
     restart: RestartConfig = Field(default_factory=RestartConfig)
+    """How often the supervisor is restarted after it has exited."""
 
 
 class GossipConfig(Table):
@@ -279,19 +299,31 @@ class GossipConfig(Table):
 
 
 class FleetFile(Table):
-    """The content of a fleet file."""
+    """The content of a fleet file, which `coordq fleet up` reads.
+
+    In `url`, `consensus`, `judge_key`, the keys of `gossip` and the values of `environment`,
+    `${NAME}` stands for an environment variable. Targets are relative to the file. A duration is a
+    number of seconds, or a string such as "2m". Unknown keys are errors.
+    """
 
     name: FleetName | None = None
     """Name of this fleet in commands; by default the host name."""
     url: FilledText | None = None
+    """The address of Redis. Defaults to `COORDQ_URL`."""
     consensus: FilledText | None = None
+    """The address of etcd. Defaults to `COORDQ_CONSENSUS`, if that is set."""
     namespace: Namespace | None = None
+    """The namespace. Defaults to the one in the URL, `COORDQ_NAMESPACE` or `main`."""
     zone: ZoneName | None = None
     """The default zone of all groups."""
     environment: Environment = Field(default_factory=dict)
+    """Environment variables for all processes of the fleet."""
     supervisor: SupervisorConfig | None = None
+    """With this table, the fleet also runs a supervisor."""
     gossip: GossipConfig | None = None
+    """With this table, the processes of the fleet gossip."""
     groups: dict[str, GroupConfig] = Field(default_factory=dict)
+    """The groups of workers, by name."""
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> Self:

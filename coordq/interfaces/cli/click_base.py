@@ -126,9 +126,14 @@ class CLICommand(click.Command):
             raise click.UsageError(f"{unknown.format_message()} {hint}".strip(), ctx) from None
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the summary, the examples of the epilog, and then the rest of the description."""
-        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
-        for text in filter(None, (summary, self.epilog, details)):
+        """Write the summary, the examples of the epilog, and then the rest of the description.
+
+        As in click, what follows a form feed is left out. Only the reference shows that part.
+        """
+        shown, _, for_reference = inspect.cleandoc(self.help or "").partition("\f")
+        summary, _, details = shown.rstrip().partition("\n\n")
+        pointer = "The manual's reference says more about this command." if for_reference else ""
+        for text in filter(None, (summary, self.epilog, details, pointer)):
             _write_paragraph(formatter, text)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -67,6 +67,14 @@ _log = logging.getLogger("coordq.dashboard")
 def create_app(client: Client, *, authorize: Authorize, read_only: bool = False) -> Starlette:
     """Returns the dashboard as an ASGI application, which can be mounted under any path.
 
+    FastAPI does not apply your dependencies to a mounted application, so `authorize` has to do the
+    whole check. The dashboard protects itself against cross-site requests, but your application has
+    to check the host name, for example with `TrustedHostMiddleware`. To keep a log of who did what,
+    enable the level INFO for the logger `coordq.dashboard`.
+
+    A user who may act can start your tasks with any arguments. The task of a shell agent is an
+    exception. To allow it, return `Caller(name, can_write=True, tasks=["*", "shell"])`.
+
     Args:
         client: A client from `coordq.connect`. The dashboard calls it in threads of its own, so it
             does not block your event loop.

@@ -36,6 +36,11 @@ def dashboard_urls(
 
     The first page has the name `coordq:dashboard`.
 
+    `authorize` is called after your middleware has run, so it can use the session, permissions and
+    the ORM. The dashboard works under WSGI and ASGI, and serves its own static files. To show
+    another namespace, pass `client=functools.cache(lambda: coordq.connect(url))`. See `create_app`
+    for what your application has to check.
+
     Args:
         authorize: A function or coroutine function that receives Django's `HttpRequest`, for each
             request. It returns the name of the user, or a false value to reject the request. To let

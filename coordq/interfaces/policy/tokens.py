@@ -36,6 +36,88 @@ def permission_denied(message: str, **facts: str) -> Refused:
 class Caller:
     """The owner of a bearer token. Every caller has the scope `read`.
 
+    The HTTP API, the MCP and A2A servers and the dashboard apply the same rules to their callers. A
+    server follows changes of its token file within a second. If a change makes a line invalid, it
+    logs an error and leaves that line out.
+
+    **Listed tasks.** A caller with `tasks` can start, read, cancel and claim only those tasks.
+    Agent cards, tool answers and the OpenAPI document leave out the others. Your handlers can still
+    spawn any task, and the caller still shares plans, messages and memory with the fleet.
+
+    Such a caller cannot read, edit or claim a plan that has run for a tenant, or that has an item
+    for a tenant. Once the caller has edited a plan, or has started or claimed one of its items, no
+    item of that plan starts for a tenant, since the caller's item could otherwise read the tenant's
+    memory. To allow it after you have checked the items, call
+    `plan.register("restricted-editor").set("")`. The caller still sees the tasks that it lists,
+    whichever plan has started them.
+
+    **Shell agents.** The task of a shell agent has to be listed by its full name, as in
+    `tasks=*,shell`. `coordq a2a --agent shell` also counts as naming it. Other callers cannot start
+    that task, even over stdio. Nor can they start another agent's task of the same name, unless
+    they require a role that the shell agent lacks. A task that no worker has declared is checked
+    only by its name and the options of the call, so start a renamed shell agent once before you
+    give out tokens.
+
+    **Tenants.** Everything that a caller with a `tenant` starts belongs to that tenant, so its
+    limits and weight apply. Any other task or flow gives `task-not-found`, even in `depends_on`.
+    Unique keys count separately for each tenant, whether the task comes from a token or from your
+    own code. All tenants share agents, topics and plans, so such a caller gets no MCP tools for
+    them, and cannot claim tasks.
+
+    **Restricted callers.** A caller with a tenant or a list of tasks can send a signal only to a
+    single task. It cannot move a worker's task to another queue, or require a role or capabilities
+    that no agent has. It does not find the events that the memory's rules have recorded, since they
+    contain exceptions. The dashboard rejects it.
+
+    **Memory.** A caller can use `global`, the scopes of all teams, and its own private scope, but
+    not those of tenants. A caller with a tenant has `tenant:NAME` instead of `global`, and its
+    teams and its private scope are inside that tenant. HTTP clients that share a token state their
+    own names, so give each agent a token if its private memories matter.
+
+    **Options and arguments.** Results are kept for a day, unless the task declares a `result_ttl`.
+    If a caller without a tenant asks to replace a duplicate, it can replace only tasks that it
+    enqueued in the same way. Wrong arguments and unknown names are rejected.
+
+    Outside agents declare no tasks. So MCP accepts an undeclared name if such an agent has
+    registered it, if the call requires a role or capability that is meant for an outside agent, or
+    if no worker has declared any task. For a restricted caller, that agent has to be online, unless
+    `tasks` has the full name. Such a caller cannot give an undeclared task a timeout or further
+    attempts.
+
+    **Plans.** An item is checked whenever a caller edits it. To send work back, the caller must
+    also be allowed to use the task of each item that would be repeated. The servers make such edits
+    one after another, under a lock that expires after ten seconds. Your own program's edits are not
+    checked, so if it changes the task of a caller's item, it should set the options too.
+
+    **Full queues.** A caller does not wait for room in a queue, but gets `queue-full`. Tasks that
+    wait for other tasks or for a timer node count against `max_bytes` when a caller adds a task
+    with `depends_on`. Requests that arrive at the same moment can exceed that limit together. A
+    caller can fill a queue up to its `max_backlog` with tasks that are due next year, ask for the
+    priority `critical`, or read a large result again and again. `coordq queue tenant list` shows
+    whose tasks are ready or scheduled.
+
+    **Large requests.** A request may have 2 MiB. An A2A request may have 20,000 JSON values, and
+    other requests may have 100,000. The arguments of all tasks that one request checks may have
+    200,000 together. A page of A2A's `ListTasks` ends early when it has reached 2 MiB.
+
+    **Open requests.** A token may have 250 requests open on each server process, or an eighth of
+    `ulimit -n` if that is less. Further requests get the status 429 with the code
+    `too-many-requests`. If one backend streams for many users, raise `--max-open-requests`, or
+    `max_open_requests` of `AccessRules`. The HTTP API counts streams and waits separately from
+    other requests, so a caller at the limit can still cancel a task. Requests without a token share
+    one limit. When they reach it, the oldest is closed, so idle requests cannot prevent a login.
+
+    When you remove a token, take away a scope or an entry of `tasks`, or change its name or tenant,
+    its open requests end. They get the status 401, or a last event `error` if the answer has begun.
+    The tasks themselves continue. If your own code authenticates callers, as with `access=None` or
+    a mounted dashboard, it has to limit open requests, and close them when access is revoked.
+
+    **Errors.** Callers of A2A and the HTTP API get argument errors, and the text of
+    `coordq.Reject`. Other exceptions can contain URLs with keys, so the caller gets only an error
+    ID, which you can search for in the server's log. MCP does the same for a restricted caller. The
+    logger `coordq.access` records each call with the caller's name, and each rejection as a
+    warning. These lines contain no arguments and no tokens.
+
     Raises:
         InvalidInput: The tenant is not a valid name, or `tasks` is a single string.
     """

@@ -5,8 +5,8 @@ A text line looks like this:
 `12:00:01 worker web-3.4711-07af child 0 (pid 4712) serves: echo (1 task) from default`
 
 `configure` installs the *default handler*, which writes only the records that none of the
-application's logging handlers would write. docs/production/monitoring.md explains how an application
-can use the filter and the formatters in its own configuration.
+application's logging handlers would write. docs/production/monitoring.md explains how an
+application can use the filter in its own configuration.
 """
 
 from __future__ import annotations
@@ -164,6 +164,17 @@ class TaskLogFilter(logging.Filter):
 
     Outside a task or trace, the fields are None. Add this filter to any logging handler whose
     format string uses them.
+
+    Your own logging configuration takes precedence over `--log-level` and `--log-format`. The
+    worker's handler writes only the records that none of your handlers takes, so you get no
+    duplicates. If your handlers reject a record because of its level, `--log-level` decides whether
+    the worker writes it. `disable_existing_loggers` has no effect on the worker's loggers, so that
+    a configuration cannot hide failed tasks by accident. The parent process of `coordq worker` does
+    not import your code, so its few lines always follow the two options.
+
+    The task's ID is kept in a context variable, which a thread pool of your own does not pass on.
+    If the ID is missing from some lines, use `asyncio.to_thread`, or
+    `pool.submit(contextvars.copy_context().run, function)`.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:

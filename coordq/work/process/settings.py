@@ -103,7 +103,9 @@ class ProcessSettings:
         range=(0, 65_535),
         key="health_port",
     )
-    health_host: str = option("--health-host", default="127.0.0.1", key="health_host")
+    health_host: str = option(
+        "--health-host", "Address of the health port.", default="127.0.0.1", key="health_host"
+    )
     log_format: Literal["text", "json"] = option("--log-format", default="text")
     log_level: Literal["debug", "info", "warning", "error"] = option("--log-level", default="info")
     spawner_fds: tuple[int, ...] = option(

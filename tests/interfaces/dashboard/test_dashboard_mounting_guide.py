@@ -13,12 +13,13 @@ import pytest
 
 from coordq import Client, connect, new_id
 from tests.integrations.django.support import Command, Project
-from tests.pages import read_example
+from tests.pages import DOCS, read_example
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-PAGE = "production/dashboard-mounting"
+PAGE = "production/dashboard"
+EXAMPLES = DOCS / "examples/production"
 UPDATE = {"X-Coordq-Version": "none"}
 OWN_PAGE = {"HX-Request": "true", "Sec-Fetch-Site": "same-origin"}
 APPS = ("admin", "auth", "contenttypes", "sessions", "messages")
@@ -174,7 +175,7 @@ def test_django_decides_who_may_use_it(
 def test_fastapi_asks_for_the_password(tmp_path: Path, client: Client, url: str) -> None:
     """An HTTPException of `authorize` reaches the browser, which then shows its login dialog."""
     pytest.importorskip("fastapi")
-    (tmp_path / "main.py").write_text(read_example(PAGE, "fastapi_site.py"))
+    (tmp_path / "main.py").write_text((EXAMPLES / "fastapi_site.py").read_text())
     variables = {"COORDQ_URL": url, "DASHBOARD_PASSWORD": "right"}
     with serving(tmp_path, *UVICORN, "main:app", **variables) as browser:
         for refused in (browser.get("/coordq/"), browser.get("/coordq/", auth=("ada", "wrong"))):
@@ -189,7 +190,7 @@ def test_fastapi_asks_for_the_password(tmp_path: Path, client: Client, url: str)
 def test_starlette_lets_only_operators_act(tmp_path: Path, client: Client, url: str) -> None:
     """`authorize` can give each user a scope of their own."""
     pytest.importorskip("starlette")
-    (tmp_path / "main.py").write_text(read_example(PAGE, "starlette_site.py"))
+    (tmp_path / "main.py").write_text((EXAMPLES / "starlette_site.py").read_text())
     with serving(tmp_path, *UVICORN, "main:app", COORDQ_URL=url) as browser:
         assert browser.get("/ops/coordq/").status_code == 403
 

@@ -19,7 +19,7 @@ from coordq.work.process.logs import JSONFormatter, TextFormatter, mask_record
 from coordq.work.tasks.calls.claim import Claim
 from tests.claims import claim_of
 from tests.fixtures.processes import NewWorker
-from tests.pages import read_example
+from tests.pages import DOCS
 
 HOSTILE = "a\x1b[2J\x9b\r\nFORGED"
 MODES = ("on_loop", "in_thread", "isolated")
@@ -123,8 +123,8 @@ def test_the_documented_configuration_works(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
     """Failures are logged even if the application disables the existing loggers."""
-    agent = read_example("production/logging", "billing.py")
-    configuration = read_example("production/logging", "log_config.py")
+    agent = (DOCS / "examples/production/billing.py").read_text()
+    configuration = (DOCS / "examples/production/log_config.py").read_text()
     task_id = client.tasks.enqueue("charge", {"order": 1}, max_attempts=1).id
     worker = new_worker(targets=targets(tmp_path, configuration.replace("False", "True") + agent))
     worker.wait_for(f"ERROR charge[{task_id}]")

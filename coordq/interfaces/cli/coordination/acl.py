@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import shlex
 from contextlib import suppress
+from typing import Final
 
 import click
 
@@ -15,7 +16,40 @@ from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_text
 
-acl_command = CLIGroup("acl", help="Print ACL rules for restricted Redis users.")
+_HELP: Final = """Print ACL rules for restricted Redis users.
+
+\f
+
+A managed service usually takes the rules in its console, as an access string. Copy what follows the
+user's name, without the single quotes. If the service rejects a command that it has disabled, leave
+that one out. Rules apply to all databases of a server, so separate teams by namespace, and not by
+database number.
+
+A denied call raises RedisAccessDenied. If the message says that the user lacks keys, the process
+most likely uses the wrong namespace. Otherwise it names the missing command, and the command that
+prints the right rules. Redis's own ACL LOG lists what it has denied.
+
+Redis does not undo the writes of a script that it stops halfway. So a client checks its permissions
+before its first script, and continues only if its user has all the commands that the scripts need,
+or is read-only. You therefore cannot narrow a role down to the commands of some features.
+
+A user can have two passwords at once. Add the new one with `ACL SETUSER NAME >NEW`, restart your
+processes one by one with the new URL, and then remove the old one with `ACL SETUSER NAME <OLD`.
+
+A new version of coordq may need more commands. Print its rules and apply them before you start it.
+While both versions run, leave out `-@all`, so that the rules only add commands.
+
+Taking permissions from a running client can leave a task half written. To avoid that, send ACL
+SETUSER and CLIENT KILL USER NAME in one MULTI, so that clients reconnect and check their
+permissions first.
+
+With `--no-eval`, the user cannot send Lua scripts of its own. You then have to run `coordq doctor
+--load-scripts` as an admin, after every restart or failover of Redis, after SCRIPT FLUSH, and
+before every upgrade. Until you do, these users can neither enqueue nor run tasks. The scripts take
+about 25 MB.
+"""
+
+acl_command = CLIGroup("acl", help=_HELP)
 
 
 @click.command(cls=CLICommand)

@@ -24,6 +24,8 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
     agents must answer, enough of them must be online, and a message must arrive in time. The agents
     of a group that `coordq fleet up` has scaled to zero count as online. The exit code is 1 if a
     check fails. Warnings do not affect the exit code.
+
+    The command sends a few messages through the bus, so it needs a Redis user who may write.
     """
     from coordq.interfaces.checks.checklist import run_checks
     from coordq.interfaces.checks.inspection import Inspection

@@ -33,7 +33,69 @@ def metrics_command(
 
     Use this command if no supervisor is running. Otherwise the leading supervisor serves the same
     metrics at /metrics on its --health-port. Requires `pip install 'coordq[metrics]'`.
-    """
+
+    \f
+
+    ### Queries
+
+    The fleet's metrics move to another supervisor when the leader changes, so take their `max`
+    before you add them up. The metrics of workers can simply be added.
+
+    \b
+    # Queue length
+    sum(max by (queue) (coordq_tasks{state="ready"}))
+    # Age of the oldest waiting task, in seconds
+    max by (queue) (coordq_oldest_ready_task_age_seconds)
+    # Ready and running tasks
+    sum(max by (queue, state) (coordq_tasks{state=~"ready|running"}))
+    # 95th percentile of the run time
+    histogram_quantile(0.95, sum by (task, le) (rate(coordq_task_run_duration_seconds_bucket[5m])))
+    # Tasks that became dead letters in the last ten minutes
+    sum by (task) (increase(coordq_task_runs_total{outcome="failed"}[10m])) > 0
+    # The five tasks that have spent the most in the last day
+    topk(5, sum by (task) (increase(coordq_task_spent_units_total[1d])))
+
+    Ready tasks include those that a limit holds back, so autoscale by the supervisor's /backlog
+    instead. Prometheus does not see what a worker has counted after its last scrape. For exact
+    totals, use the fleet's counters such as `coordq_tasks_ended_total`, which are kept in Redis.
+
+    The label `outcome` of a run is `succeeded`, `retry` if it failed and will be tried again, or
+    `failed` if it became a dead letter. Other outcomes are not errors. For example, `suspend` means
+    that the task waits for a child, an approval or a signal.
+
+    No metric has an ID as a label, and a label has at most 200 values. Further queues, topics or
+    task names are combined under `(other)`. The label `instance` of a worker that was found through
+    /targets is its name, and a worker that two supervisors publish is scraped only once.
+
+    A scrape also answers while Redis is down, with `coordq_redis_up` at 0 and the metrics of the
+    process itself.
+
+    ### Alerts
+
+    These are the rules about tasks and Redis in scripts/deploy/prometheus/alerts.yml. Most wait for
+    a few minutes before they fire. The other rules watch etcd, routing, circuit breakers, plans and
+    judges.
+
+    \b
+    CoordqReadyTasksOld       A task has been ready for more than five minutes.
+    CoordqNoWorkers           Tasks are ready, and no worker is running.
+    CoordqDeadLettersGrowing  Tasks or messages have kept becoming dead letters for 15 minutes.
+    CoordqDeadLettersBurst    More than 100 tasks of a queue have failed in ten minutes.
+    CoordqTasksHeld           Tasks have been held after a deploy for five minutes.
+    CoordqChannelFull         A topic or mailbox stays full.
+    CoordqSchedulesLate       A schedule is more than a minute overdue.
+    CoordqSchedulesSkipped    A schedule that runs at least every ten minutes keeps being skipped.
+    CoordqFleetDown           No process answers Prometheus, although one did in the last day.
+    CoordqNoLeader            No supervisor leads.
+    CoordqReadOnly            The fleet is read-only.
+    CoordqRedisNearlyFull     Redis uses more than 90 % of its maxmemory.
+    CoordqRedisUnreachable    A process cannot reach Redis.
+    CoordqNoReplica           Durability is on, and a primary has no replica.
+    CoordqOneReplica          Durability is on, and a primary has only one replica.
+    CoordqUnreplicated        Calls waited for a replica within the last day, and no longer do.
+    CoordqDataLoss            Redis has lost writes.
+    CoordqPossibleDataLoss    Redis may have lost writes.
+    """  # noqa: D301 - click's markers
     from coordq.work.process.logs import set_last_resort
     from coordq.work.process.main_process import run_main
 

@@ -46,7 +46,43 @@ def up_command(
 
     FILE describes the groups; the default is fleet.toml. On SIGTERM, all workers finish their
     running tasks and exit.
-    """
+
+    \f
+
+    ### Restarts
+
+    The delay before the restart of a crashed worker doubles each time, and by default the fleet
+    gives up after five restarts in a minute. If this command itself is killed, its workers finish
+    their tasks and exit.
+
+    ### Releases
+
+    If FILE is reached through a link, every worker that starts after the link has moved runs the
+    new release. If the fleet was started from a virtual environment inside the release, the worker
+    uses the new release's environment.
+
+    The command keeps the environment that it was started with, and its workers inherit it. So leave
+    COORDQ_RELEASE unset if you deploy with `coordq fleet restart`. Once the link has moved, workers
+    use the hash of their code as their release in any case.
+
+    ### Autoscaling
+
+    Tasks do not count as load if more workers would not help them. That applies to tasks that wait
+    for a concurrency limit, a rate, a quota or their turn in an ordered key, to those of a paused
+    limit or queue, and to those that the group has no handler for. For a backlog of more than a few
+    hundred tasks, the load is an estimate.
+
+    With `min = 0`, the first task or message starts a worker at once. A listener with `fanout=True`
+    and a listener for coordq's own events do not wake a group, so a group with such a listener
+    needs `min = 1`. A warning names these listeners.
+
+    When a group shrinks, idle workers stop first. A busy worker that is no longer needed claims
+    nothing more, and `coordq fleet status` shows it as `finishing`. If the load returns meanwhile,
+    that worker claims again, so scaling never takes a group above `max`.
+
+    If several machines run the same file, each group counts the tasks and messages that it is
+    handling, and all the work that waits.
+    """  # noqa: D301 - click's markers
     from coordq.base import settings
     from coordq.fleet.spawner.fleet_file import read_file
     from coordq.fleet.spawner.fleet_file_fields import check_short_name
@@ -110,6 +146,8 @@ def scale_command(cli: GlobalOptions, *, sizes: tuple[str, ...], **fleet: Any) -
     """Set the number of workers in a group.
 
     Idle workers stop first. Busy ones finish their tasks, however long that takes.
+
+    A group with `min` and `max` continues scaling from the number that you set.
     """
     wanted: dict[str, int] = {}
     for pair in sizes:
@@ -133,6 +171,9 @@ def restart_command(cli: GlobalOptions, *, group: str, rolling: bool, **fleet: A
     """Restart the workers of one or all groups.
 
     Workers finish their running tasks first. Tasks still running after drain_timeout are requeued.
+
+    For a group without workers, the command loads the new code once, and fails if that is broken.
+    It does not read the fleet file again, and warns if the file has changed.
     """
     _send(cli, {"do": "restart", "group": group, "rolling": rolling}, **fleet)
 

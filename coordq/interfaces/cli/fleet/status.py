@@ -61,8 +61,17 @@ fleet_command = LazyGroup(
 def status_command(cli: GlobalOptions) -> None:
     """Show the leader, the health of the workers, and the mode.
 
-    The mode is writable or read-only.
-    """
+    The mode is writable or read-only. A worker's health is one of these:
+
+    \b
+    healthy      Its heartbeats arrive.
+    suspect      It has been silent for 2 to 3.5 heartbeat intervals.
+    dead         It has been silent for 3 to 4.5 intervals.
+    partitioned  It went silent together with much of its zone.
+    cut-off      It does not reach Redis, but answers by gossip.
+    flapping     It keeps becoming a suspect and recovering, so its
+                 changes are no longer reported one by one.
+    """  # noqa: D301 - click's markers
     cli.stop_waiting_for_replicas()
     status = cli.client.fleet.status()
     if cli.json:

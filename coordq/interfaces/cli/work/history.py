@@ -73,6 +73,16 @@ def history_stats(cli: GlobalOptions, *, name: str | None, period: Period, sort:
     "Failed" counts dead letters, and "Retries" counts all other failed attempts. The note says if a
     task has become slower or fails more often with its latest release. With a NAME, that task's
     statistics are broken down by release and by minute or hour.
+
+    "Runs" counts the attempts that have succeeded or ended with an error, and a task that has
+    expired in its queue. An interruption is no error. The durations say how long workers held the
+    task in one attempt, to within about 10 %, and "Cost" is what runs have reported with ctx.spend.
+    Listeners are not tasks, so use the metrics for them.
+
+    A task's latest release is compared with the one before it, as long as both have run it in the
+    last day. It gets a note if its median duration has doubled, or its share of errors has doubled
+    and risen by five percentage points. A single error never counts. While either release has fewer
+    than 30 runs, the median must have grown fivefold.
     """
     from coordq.work.tasks.history.stats import largest_first
 
@@ -131,7 +141,16 @@ def _with_unit(plain: ParsedType, example: str) -> ParsedType:
 @option("--max-age", "How long to keep tasks. Default: 7d.", type=_with_unit(DURATION, "30d"))
 @option("--max-bytes", "Memory limit. Default: 32MiB.", type=_with_unit(SIZE, "256MB"))
 def history_set(cli: GlobalOptions, **limits: Any) -> None:
-    """Change the history's retention limits. Entries beyond them are deleted immediately."""
+    """Change the history's retention limits. Entries beyond them are deleted immediately.
+
+    The limits apply to the whole namespace. If Redis has a maxmemory, the history takes at most a
+    tenth of it, and deletes its oldest tasks while Redis is more than three quarters full.
+
+    The bills of jobs follow --max-age, counted from a job's last spending, and the hourly sums of
+    tenants stay for at least 62 days. Each of the two may use --max-bytes again, and gives way to
+    new tasks after the history. The sums of tenants keep 16 MiB on each shard in any case, which is
+    about 30,000 hours in which a tenant has spent something.
+    """
     if all(value is None for value in limits.values()):
         raise click.UsageError("Give at least one of --max-tasks, --max-age and --max-bytes.")
     info = cli.client.history.set(**limits)

@@ -35,6 +35,13 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
     set-up outside the guard applies to the tasks. The worker connects to the same Redis as `delay`,
     unless you pass `url` or `namespace`.
 
+    Without the guard, the worker stops with an error. Set up logging and Sentry outside the guard,
+    but open ports and enqueue tasks inside it. If the script configures the root logger, that
+    replaces `log_level` and `log_format`. With `python -m`, the children import a package's main
+    module only if that package has one of the targets.
+
+    The worker cannot run inside a web server. In tests, use the fixture `coordq_worker`.
+
     Args:
         *targets: Agents, or the files, folders and modules that define them. An agent must be a
             global variable in each module that has one of its tasks. Defaults to `./workers`.

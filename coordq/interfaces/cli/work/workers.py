@@ -69,7 +69,11 @@ def workers_stop(cli: GlobalOptions, *, name: str, yes: bool) -> None:
 @workers_command.command("dump-stacks")
 @click.argument("name")
 def workers_dump_stacks(cli: GlobalOptions, *, name: str) -> None:
-    """Write the stack traces of the threads and async tasks of a worker to its stderr."""
+    """Write the stack traces of the threads and async tasks of a worker to its stderr.
+
+    The worker also logs the `await` at which each async task waits, and keeps running. Sending it
+    SIGUSR1 does the same.
+    """
     cli.client.workers.dump_stacks(name)
     _print_sent(cli, name, "dump-stacks", "it writes its stack traces to its stderr")
 
