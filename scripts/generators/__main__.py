@@ -11,8 +11,11 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-GENERATORS: Final = ("sync_client", "task_options", "lua_codes", "docs")
-"""The sync client comes first, because later generators import the package."""
+GENERATORS: Final = ("sync_client", "task_options", "lua_codes", "reference", "docs")
+"""The sync client comes first, because later generators import the package.
+
+The docs come last, because their index has the titles of the pages of the reference.
+"""
 
 
 def outdated_files(generator: str) -> dict[Path, str | None]:
@@ -32,7 +35,7 @@ def write(path: Path, text: str | None) -> None:
         path.write_text(text)
         return
     path.unlink()
-    if not any(path.parent.glob("*.py")):
+    if path.suffix == ".py" and not any(path.parent.glob("*.py")):
         shutil.rmtree(path.parent)
 
 

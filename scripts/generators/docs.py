@@ -2,7 +2,8 @@
 
 A line with nothing but a link to a file in docs/examples is followed by the text of that file. If
 the link ends in `#name,other`, only those top-level definitions of the Python file are copied. A
-list stands between two comments, of which the first names it. The page of rules is also copied into
+list stands between two comments, of which the first names it. The list of pages in the index comes
+from the navigation in mkdocs.yml. The page of rules is also copied into
 the package, as a skill for coding assistants.
 """
 
@@ -25,6 +26,7 @@ LIST: Final = re.compile(
     r"(?P<begin><!-- scripts/generate writes the (?P<name>[\w ]+) here\. -->\n)"
     r"(?s:.*?)(?P<end><!-- The generated list ends here\. -->)"
 )
+GENERATED_NOTE: Final = "<!-- scripts/generate writes this page from the code. Do not edit it. -->"
 SKILL: Final = ROOT / "coordq/.agents/skills/writing-coordq-handlers/SKILL.md"
 SKILL_HEADER: Final = """---
 name: writing-coordq-handlers
@@ -89,7 +91,7 @@ def up_to_date(page: Path) -> str:
 
 
 def skill() -> str:
-    """Returns the page of rules without its links, since the wheel has no other pages."""
+    """Returns the page of rules without its links, since a skill is copied into other projects."""
     rules, _, _further_reading = (DOCS / "agents/rules.md").read_text().rstrip().rpartition("\n\n")
     return SKILL_HEADER + re.sub(r"\[([^]]+)\]\([^)]+\.md[^)]*\)", r"\1", rules) + "\n"
 

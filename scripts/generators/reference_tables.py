@@ -19,6 +19,8 @@ from coordq.interfaces.metrics import definitions
 from coordq.work.jobs import keys as job_keys
 from coordq.work.tasks.events.model import EVENTS
 from coordq.work.tasks.options.table import DEPENDS_ON, OPTIONS, TaskOptions
+from generators.markdown import item, listed, prose
+from generators.navigation import list_of_pages
 from generators.task_options import option_helps
 from tests.lua_keys import LUA_KEYS
 
@@ -63,8 +65,8 @@ def options_of_callers() -> str:
 
 
 def settings() -> str:
-    """Every environment variable."""
-    return "\n\n".join(f"`COORDQ_{name}`\n:   {text}" for name, text in SETTINGS.items())
+    """A section for each environment variable."""
+    return "\n\n".join(f"### COORDQ_{name}\n\n{prose(text)}" for name, text in SETTINGS.items())
 
 
 def events() -> str:
@@ -77,8 +79,11 @@ def error_codes() -> str:
 
     def sections(kind: type[errors.CoordqError]) -> Iterator[str]:
         yield f"## {kind.__name__}"
-        for code, meaning in {kind.code: kind.__doc__, **errors.CODES.get(kind, {})}.items():
-            yield f"`{code}` (exit code {kind('', code=code).exit_code})\n:   {first_line(meaning)}"
+        meanings = {kind.code: first_line(kind.__doc__), **errors.CODES.get(kind, {})}
+        yield listed(
+            item(f"`{code}` (exit code {kind('', code=code).exit_code})", prose(meaning))
+            for code, meaning in meanings.items()
+        )
         for child in sorted(kind.__subclasses__(), key=lambda subclass: subclass.__name__):
             if child.__module__ == errors.__name__:
                 yield from sections(child)
@@ -100,10 +105,11 @@ def metrics() -> str:
     }
     parts = []
     for title, members in groups.items():
-        parts.append(f"## {title}")
+        items = []
         for metric in members:
             labels = f", with the labels {', '.join(metric.labels)}" if metric.labels else ""
-            parts.append(f"`{metric.name}` ({metric.kind}{labels})\n:   {metric.description}")
+            items.append(item(f"`{metric.name}` ({metric.kind}{labels})", metric.description))
+        parts += [f"## {title}", listed(items)]
     return "\n\n".join(parts)
 
 
@@ -140,6 +146,7 @@ LISTS: Final[dict[str, Callable[[], str]]] = {
         metrics,
         redis_keys,
         lua_scripts,
+        list_of_pages,
     )
 }
 """By the words with which a page asks for them."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 INDEX: Final = Path(__file__).resolve().parents[2] / "build" / "site" / "search.json"
-FOR_MAINTAINERS: Final = ("internals/decisions", "internals/redis-keys", "source/")
+FOR_MAINTAINERS: Final = ("internals/decisions", "reference/redis-keys", "source/")
 SYNONYMS: Final = {
     "task": "job jobs",
     "tenant": "customers fairness",

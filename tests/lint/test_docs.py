@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from markdown.extensions.toc import slugify  # type: ignore[import-untyped]
 
 import coordq
 from coordq.base import features
 from coordq.base.settings import SETTINGS
-from generators.docs import SKILL
+from generators.docs import DOCS, GENERATED_NOTE, SKILL, excerpt
+from generators.markdown import FENCED_BLOCK, headings, slug
 from site_build.stage_docs import all_pages, files_for_models
 
 ROOT = Path(__file__).parents[2]
@@ -21,6 +23,8 @@ FOLDERS = ("coordq", "docs", "lua", "scripts", "tests", "workers")
 DOCUMENTS = sorted(
     [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.md"))]
 )
+WRITTEN = [path for path in DOCUMENTS if GENERATED_NOTE not in path.read_text()]
+"""The documents without those that are made from docstrings."""
 ALL_WORDS = "\n".join(path.read_text() for path in DOCUMENTS)
 README = (ROOT / "README.md").read_text()
 FIGURES = (ROOT / "docs/concepts/performance.md").read_text()
@@ -48,7 +52,7 @@ def called(code: str) -> Iterator[tuple[str, str]]:
                 yield owner.attr, node.attr
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+@pytest.mark.parametrize("path", WRITTEN, ids=lambda path: str(path.relative_to(ROOT)))
 def test_examples_call_methods_that_exist(path: Path, redis_url: str) -> None:
     """Fragments of programs cannot be run, but they must parse and name real methods."""
     with coordq.connect(redis_url) as client:
@@ -80,6 +84,31 @@ def test_the_readme_is_short() -> None:
     assert len(README.split()) <= 1300
 
 
+def test_the_manual_is_short() -> None:
+    """Limits and rare cases belong into docstrings, from which the reference is generated."""
+    left_out = ("reference", "examples")
+    pages = [page for page in DOCS.rglob("*.md") if page.relative_to(DOCS).parts[0] not in left_out]
+
+    assert len(pages) <= 75
+    assert sum(len(page.read_text().split()) for page in pages) <= 75_000
+    assert len((DOCS / "index.md").read_text().split()) <= 700
+
+
+RELEASE = re.compile(r"(?<![\w.=/-])0\.\d\.\d+(?!\.?\d)|\b(?:coordq|[Rr]elease) \d+\.\d+")
+"""How a release of coordq is named. An address such as 0.0.0.0 does not match."""
+
+
+def test_no_page_names_a_release() -> None:
+    """Pages describe the present. What has changed is in the changelog and on the upgrade page."""
+    named = {}
+    for path in set(DOCUMENTS) - {ROOT / "CHANGELOG.md", DOCS / "production/upgrading.md"}:
+        text = re.sub(r"(?ms)^## Compatibility and releases$.*?(?=^## |\Z)", "", path.read_text())
+        if releases := RELEASE.findall(text):
+            named[str(path.relative_to(ROOT))] = releases
+
+    assert named == {}
+
+
 def test_the_rules_of_a_handler_fit_on_one_page() -> None:
     """Each rule has a wrong and a right example."""
     page = (ROOT / "docs/agents/rules.md").read_text()
@@ -93,7 +122,7 @@ def test_the_index_for_language_models_leads_to_pages() -> None:
     files = files_for_models()
     linked = set(map(Path, re.findall(r"\]\(([^)]+)\)", files[Path("llms.txt")])))
 
-    assert Path("llms/agents/rehearsal.txt") in linked
+    assert {Path("llms/agents/rehearsal.txt"), Path("llms/reference/api/context.txt")} <= linked
     assert linked <= files.keys()
 
 
@@ -156,7 +185,7 @@ def settings() -> set[str]:
 @pytest.mark.parametrize("setting", sorted(settings()))
 def test_every_setting_is_documented(setting: str) -> None:
     """Whatever changes how coordq behaves can be looked up."""
-    assert setting.removeprefix("COORDQ_") in SETTINGS or f"`{setting}`" in ALL_WORDS
+    assert setting.removeprefix("COORDQ_") in SETTINGS or re.search(rf"\b{setting}\b", ALL_WORDS)
 
 
 def test_every_part_of_the_client_is_listed() -> None:
@@ -177,16 +206,73 @@ def test_every_example_is_shown() -> None:
     assert set((ROOT / "docs/examples").rglob("*.console")) - linked == set()
 
 
+@functools.cache
+def anchors(page: Path) -> set[str]:
+    """The anchors of a page that work both on GitHub and in the site, whose rules differ."""
+    titles = headings(page.read_text())
+    return {slug(title) for title in titles if slug(title) == slugify(title, "-")}
+
+
+def leads_somewhere(file: Path, anchor: str) -> bool:
+    """Whether a file exists, and has the heading or, for an excerpt, the definitions."""
+    file = file / "README.md" if file.is_dir() else file
+    if not anchor or not file.exists():
+        return file.exists()
+    if file.suffix != ".py":
+        return anchor in anchors(file.resolve())
+    try:
+        return bool(excerpt(file.read_text(), anchor.split(",")))
+    except KeyError:
+        return False
+
+
 def test_every_link_leads_somewhere() -> None:
     """Links between documents, and the headings they point at."""
-    for path in DOCUMENTS:
-        for target, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", path.read_text()):
-            found = (path.parent / target).resolve() if target else path
-            file = found / "README.md" if found.is_dir() else found
-            assert file.exists(), f"{path.name}: {target}"
-            headings = re.findall(r"^#+ (.*)$", file.read_text(), re.MULTILINE) if heading else []
-            anchors = [re.sub(r"[?.]", "", text.lower()).replace(" ", "-") for text in headings]
-            assert not heading or heading in anchors
+    broken = [
+        f"{path.relative_to(ROOT)}: {target}#{anchor}"
+        for path in DOCUMENTS
+        for target, anchor in re.findall(
+            r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", FENCED_BLOCK.sub("", path.read_text())
+        )
+        if not leads_somewhere(path.parent / target if target else path, anchor)
+    ]
+
+    assert broken == []
+
+
+def test_a_broken_link_is_found(tmp_path: Path) -> None:
+    """The check itself. GitHub and the site give the second heading different anchors."""
+    page, example = tmp_path / "page.md", tmp_path / "shop.py"
+    page.write_text("# `Job.wait_for`\n\n## In & out\n\n```sh\n# a comment\n```\n")
+    example.write_text("def refund(): ...\n")
+
+    assert anchors(page) == {"jobwait_for"}
+    assert leads_somewhere(example, "refund")
+    assert not leads_somewhere(example, "refund,Order")
+    assert not leads_somewhere(tmp_path / "other.md", "")
+
+
+def test_every_page_that_the_source_names_exists() -> None:
+    """In messages, `doctor`, the dashboard, the alert rules, the skill and comments."""
+    parts = "|".join(folder.name for folder in DOCS.iterdir() if folder.is_dir())
+    mention = re.compile(rf"(?<![\w/.])(?:docs/|(?=(?:{parts})/))([\w/-]+\.md)(?:#([\w-]+))?")
+    suffixes = {".py", ".lua", ".html", ".js", ".json", ".yml", ".yaml", ".toml", ".service", ""}
+    sources = [
+        path
+        for path in [
+            *ROOT.iterdir(),
+            *(one for name in FOLDERS for one in (ROOT / name).rglob("*")),
+        ]
+        if path.suffix in suffixes and path.is_file()
+    ]
+    named = {
+        (str(path.relative_to(ROOT)), page, anchor)
+        for path in [SKILL, *sources]
+        for page, anchor in mention.findall(path.read_text(errors="replace"))
+    }
+
+    assert any(source.endswith("alerts.yml") and anchor for source, _, anchor in named)
+    assert [one for one in sorted(named) if not leads_somewhere(DOCS / one[1], one[2])] == []
 
 
 def test_every_page_can_be_reached() -> None:
@@ -206,21 +292,12 @@ def test_every_page_can_be_reached() -> None:
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    """The site lists its pages in mkdocs.yml. Files of the checkout are reached by links."""
+    """The site, the index and llms.txt list the pages of mkdocs.yml."""
     listed = set(re.findall(r"- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
     pages = {str(page) for page in all_pages()}
-    own = {page for page in pages if not page.startswith("source/") and ".py." not in page}
+    own = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
 
     assert own <= listed <= pages
-
-
-def test_every_page_is_in_the_table_of_contents() -> None:
-    """Somebody who reads in the repository has no navigation, only the index."""
-    docs = ROOT / "docs"
-    listed = set(re.findall(r"\]\(([^)#]+)", (docs / "index.md").read_text()))
-    pages = {str(page.relative_to(docs)) for page in docs.glob("*/*.md")}
-
-    assert pages - listed == set()
 
 
 def test_every_feature_has_a_readme() -> None:
@@ -236,7 +313,7 @@ def test_every_feature_has_a_readme() -> None:
         assert (folder / "README.md").exists(), folder
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+@pytest.mark.parametrize("path", WRITTEN, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_path_that_is_named_exists(path: Path) -> None:
     """Files move. A path in backticks is the end of a path in the checkout, or an example."""
     named = re.findall(r"`(?:\./)?([\w./-]+)`", path.read_text())

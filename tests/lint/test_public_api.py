@@ -1,6 +1,8 @@
 """public_api.txt lists what users may rely on, so that a reviewer sees each change to it.
 
-After a change that you intend, run `REWRITE=1 ./scripts/test tests/lint/test_public_api.py`.
+After a change that you intend, run this file with REWRITE=1:
+
+    REWRITE=1 ./scripts/test --level all tests/lint/test_public_api.py
 """
 
 from __future__ import annotations
@@ -9,7 +11,6 @@ import difflib
 import inspect
 import os
 import pkgutil
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, is_typeddict
@@ -20,18 +21,13 @@ import coordq
 import coordq.testing
 from coordq import errors
 from coordq.base.settings import SETTINGS
+from coordq.interfaces.cli.click_base import all_commands
 from coordq.interfaces.cli.global_options import OPTIONS
 from coordq.interfaces.cli.root import cli
 from coordq.work.tasks.events.model import EVENTS
-from site_build.stage_docs import api_pages, commands
-from tests.pages import DOCS
+from generators.public_names import HIDDEN_MEMBER, api_pages
 
 LIST = Path(__file__).with_name("public_api.txt")
-ROOT = DOCS.parent
-HIDDEN = re.compile(
-    "|".join(re.findall(r'^ +- "!(.*)"$', (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
-)
-"""The members that the reference leaves out."""
 
 
 class Default(str):
@@ -57,11 +53,16 @@ def parameters(function: Any) -> str:
     return str(inspect.Signature([plain(one) for one in found if one.name != "self"]))
 
 
+def is_public(member: str) -> bool:
+    """Returns whether the list has a member. It leaves out special methods."""
+    return not member.startswith("_") and not HIDDEN_MEMBER.match(member)
+
+
 def members_of(kind: type) -> set[str]:
     """Returns the public members that coordq gives a class."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith("coordq")]
     members = {one for base in ours for one in [*vars(base), *inspect.get_annotations(base)]}
-    return {member for member in members if not HIDDEN.search(member)}
+    return {member for member in members if is_public(member)}
 
 
 def member_line(kind: type, member: str) -> str:
@@ -96,24 +97,24 @@ def describe(name: str, value: Any, public: Mapping[Any, str]) -> Iterator[str]:
 
 
 def python_names() -> Iterator[str]:
-    """The exported names, what the reference shows, and what the guides import."""
+    """The exported names, and what else the reference shows."""
     named = {
         f"{module.__name__}.{name}": getattr(module, name)
         for module in (coordq, coordq.testing)
         for name in module.__all__
     }
-    for path in re.findall(r"^::: (coordq\.\w+\..+)$", "".join(api_pages().values()), re.MULTILINE):
-        named[path.rpartition(".")[2]] = pkgutil.resolve_name(path)
+    entries = [entry for page in api_pages().values() for entry in page.entries]
+    for entry in entries:
+        if not entry.path and entry.definition.path.startswith("coordq."):
+            named[entry.definition.name] = pkgutil.resolve_name(entry.definition.path)
     # A class with two names is described under the first one.
     public = {value: name for name, value in reversed(named.items()) if inspect.isclass(value)}
     for name, value in named.items():
         yield from describe(name, value, public)
-    guides = "\n".join(page.read_text() for page in DOCS.rglob("*.md"))
-    imports = r"^from (coordq\.(?:integrations|interfaces)\S*) import ([\w, ]+)"
-    for module_name, names in re.findall(imports, guides, re.MULTILINE):
-        for name in re.findall(r"\w+", names):
-            yield f"{module_name}.{name}"
-    yield "coordq.integrations.langchain.run_agent"  # its guide imports only the async form
+    for entry in entries:
+        is_of_a_package = entry.path.startswith(("coordq.integrations.", "coordq.interfaces."))
+        if is_of_a_package and not entry.definition.is_module:
+            yield entry.path
 
 
 def error_codes(kind: type[errors.CoordqError]) -> Iterator[str]:
@@ -127,7 +128,10 @@ def error_codes(kind: type[errors.CoordqError]) -> Iterator[str]:
 def command_line() -> Iterator[str]:
     for option in OPTIONS:
         yield f"command coordq {' '.join(option.opts)}"
-    for path, command in commands(cli):
+    for words, command in all_commands(cli):
+        if isinstance(command, click.Group):
+            continue
+        path = f"coordq {words}"
         yield f"command {path}"
         for own in command.params:
             if isinstance(own, click.Option) and own not in OPTIONS:

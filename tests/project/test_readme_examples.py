@@ -86,16 +86,6 @@ def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> N
     assert set(re.findall(r"Hello, (\w+)!", output)) == {"Grace", "Alan", "Edsger"}
 
 
-def test_the_front_page_of_the_docs_has_the_same_story_and_examples() -> None:
-    """So the tests of the README hold for it too."""
-    front_page = (Path(__file__).parents[2] / "docs/index.md").read_text()
-    examples = re.findall(r"```\w+\n.*?```", front_page, re.DOTALL)
-
-    assert front_page.startswith(README.partition("[![")[0].replace("](docs/", "]("))
-    assert examples
-    assert [example for example in examples if example not in README] == []
-
-
 def test_the_durable_agent_runs_as_pasted_and_pays_once(
     project: tuple[Path, dict[str, str]],
 ) -> None:

@@ -68,7 +68,7 @@ def replaced_in(path: Path) -> set[str]:
 
 def listed_under(heading: str) -> set[str]:
     """Returns the names in the first column of a section's tables."""
-    section = read_page("concepts/patches").split(f"# {heading}\n")[1].split("\n#")[0]
+    section = read_page("reference/patches").split(f"# {heading}\n")[1].split("\n#")[0]
     cells = re.findall(r"^\|(.*?)\|", section, re.MULTILINE)
     return {defining_name(name) for name in re.findall(r"`(.*?)`", "".join(cells))}
 
@@ -126,7 +126,7 @@ def test_a_replay_replaces_the_listed_functions_of_clients(
     with worker:
         replaced = worker.replaced_after(client, "replayed")
 
-    section = read_page("concepts/patches").split("# Once a process replays a task\n")[1]
+    section = read_page("reference/patches").split("# Once a process replays a task\n")[1]
     names = re.findall(r"`((?:http|httpx|smtplib)\.[\w.]+)`", section.split("\n#")[0])
     assert replaced - listed_under("Replaced functions") == set(map(defining_name, names))
 
