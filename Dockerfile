@@ -8,7 +8,7 @@ ENV PYTHONUNBUFFERED=1 PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # The extras are those of coordq's commands and stores. Add what your tasks use, such as django.
 WORKDIR /src
 COPY pyproject.toml constraints.txt ./
-RUN mkdir coordq lua workers \
+RUN mkdir coordq docs lua workers \
     && touch README.md LICENSE \
     && pip install ".[a2a,etcd,gossip,http,mcp,metrics,plans,postgres,routing,s3,signing,web]" -c constraints.txt \
     && pip uninstall --yes coordq \
@@ -16,6 +16,7 @@ RUN mkdir coordq lua workers \
 
 COPY README.md LICENSE ./
 COPY coordq coordq
+COPY docs docs
 COPY lua lua
 COPY workers workers
 RUN pip install --no-deps . && rm -rf build ./*.egg-info

@@ -2,6 +2,9 @@
 
 The names below are what an application imports; each is loaded when it is first used. The errors
 are in `coordq.errors`, and the helpers for tests in `coordq.testing`.
+
+The manual is in the folder `docs` of this package, and begins with `index.md`. `coordq --help`
+prints its full path. In a checkout, that folder is beside the package.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ FILES: Final = (
     *("docker-compose.yml", "Dockerfile", ".dockerignore"),
     *("pyproject.toml", "constraints.txt", "README.md", "LICENSE"),
 )
-FOLDERS: Final = ("coordq", "lua", "workers", "scripts/deploy")
+FOLDERS: Final = ("coordq", "docs", "lua", "workers", "scripts/deploy")
 FREE_PORTS: Final = """
 services:
   redis:

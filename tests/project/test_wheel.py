@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import coordq
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "coordq", "lua", "workers")
+SOURCES = ("pyproject.toml", "README.md", "LICENSE", "coordq", "docs", "lua", "workers")
 
 
 def setting(*path: str) -> Any:
@@ -88,6 +89,25 @@ def test_the_wheel_carries_every_module(packed: set[str]) -> None:
 def test_the_wheel_carries_the_skill(packed: set[str]) -> None:
     """Setuptools leaves out hidden folders unless a pattern names them."""
     assert "coordq/.agents/skills/writing-coordq-handlers/SKILL.md" in packed
+
+
+def test_the_wheel_carries_the_manual(packed: set[str]) -> None:
+    """With the examples to which it links, but without the screenshots."""
+    suffixes = {".md", ".svg", ".py", ".console", ".toml"}
+    files = [path for path in (ROOT / "docs").rglob("*") if path.suffix in suffixes]
+
+    assert {f"coordq/{path.relative_to(ROOT)}" for path in files} <= packed
+    assert [name for name in packed if re.fullmatch(r"coordq/docs/.*\.(png|pyc)", name)] == []
+
+
+def test_the_help_of_an_installed_package_names_its_manual(wheel: Path, tmp_path: Path) -> None:
+    """There is no website to which it could link."""
+    with ZipFile(wheel) as files:
+        files.extractall(tmp_path)
+
+    shown = run(sys.executable, "-m", "coordq", "--help", cwd=tmp_path)
+
+    assert f"The manual: {tmp_path / 'coordq/docs/index.md'}\n" in shown
 
 
 def test_the_wheel_brings_nothing_else(packed: set[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -103,14 +104,20 @@ class Root(LazyGroup):
         sys.exit(code if isinstance(code, int) else 0)
 
 
+def manual_folder() -> Path:
+    """Returns the folder of the manual, which is in an installed package or beside a checkout's."""
+    package = Path(coordq.__file__).parent
+    return package / "docs" if (package / "docs").is_dir() else package.parent / "docs"
+
+
 @click.group(
     "coordq",
     cls=Root,
     sections=SECTIONS,
     no_args_is_help=True,
     epilog="Exit codes: 0 success, 1 failure, 2 wrong usage, 3 not found, 4 Redis is unreachable, "
-    "5 refused.\n\nDocumentation: see docs/ in the source tree. ./scripts/docs serves it "
-    "with search at http://127.0.0.1:8076.",
+    # click does not wrap a paragraph that begins with \b, so the path stays in one piece.
+    f"5 refused.\n\n\b\nThe manual: {manual_folder() / 'index.md'}",
 )
 @click.version_option(coordq.__version__, message="coordq %(version)s")
 def cli(_cli: object) -> None:
