@@ -25,7 +25,9 @@ def paragraphs(text: str | None) -> Iterator[str]:
         if paragraph.lstrip().startswith("\b"):
             yield fenced(paragraph.lstrip().removeprefix("\b"))
         else:
-            yield escaped(" ".join(paragraph.split()))
+            lines = "\n".join(line.strip() for line in paragraph.strip().splitlines())
+            # The lines stay as they are, unless Markdown would take one for a list or a quote.
+            yield escaped(re.sub(r"\n(?=[-+>#]|\d+\. )", " ", lines))
 
 
 def summary(command: click.Command) -> str:
