@@ -94,6 +94,7 @@ nav:
   - Production:
       - production/checklist.md
       - production/redis.md
+      - production/capacity.md
       - production/durability.md
       - production/workers.md
       - production/supervisors.md

@@ -380,11 +380,11 @@ class Installer:
         return {"cwd": home, "env": {"HOME": str(home), "PATH": str(home / "venv/bin")}}
 
     def check_readme(self, python: str) -> None:
-        """Run the README's first example with its commands, but for `pip install`; then elect."""
+        """Run the README's first example beside a worker, and then elect a leader."""
         user = self._install(python)
-        blocks = re.findall(r"(?s)```(?:python|sh)\n(.*?)```", (ROOT / "README.md").read_text())
+        blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())
         (user["cwd"] / "greet.py").write_text(blocks[0])
-        script = "\n".join(["set -m", *blocks[1].splitlines()[1:], "wait"])
+        script = "coordq worker greet.py & python greet.py; kill $!; wait"
         output = run(shutil.which("bash") or "bash", "-c", f"exec 2>&1\n{script}", **user)
         if "Hello, Ada!" not in output:
             raise CheckFailed(output)

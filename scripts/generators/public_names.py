@@ -83,12 +83,15 @@ MODULE_PAGES: Final[dict[str, tuple[str, dict[str, str]]]] = {
 NESTED_APIS: Final = {"BusDeadLettersAPI": "client.bus.dead_letters"}
 
 HIDDEN_MEMBER: Final = re.compile(
-    r"_(?!_)|JSON_|(engine|directory|context|judge_handlers|more_queues|turn_async)$"
+    r"_(?!_)|JSON_|(engine|directory|context|judge_handlers|more_queues|turn_async"
+    r"|to_redis|task_request|jitter_of|format_occurrence|non_default_settings)$"
 )
 """Private members, and attributes that the parts of coordq share with each other."""
 ONLY_MEMBERS: Final = {
     "Suspended": ("kind", "key", "name"),  # A test may read which wait has raised it.
     "CoordqDurability": (),  # Only Pydantic AI calls its hooks.
+    "TaskSpec": ("name", "queue", "priority", "tenant", "headers", "limits", "result_ttl"),
+    "Partition": ("since_ms", "zone", "missing", "returned", "crashed", "stragglers", "to_json"),
 }
 """The public members of classes whose other members are not for applications."""
 SPECIAL_METHODS: Final = re.compile(
@@ -100,6 +103,7 @@ INTERNAL_CLASSES: Final = frozenset(
         *("BatchDecorator", "CompiledFlow", "Condition", "CounterSnapshot", "DeclaredSchedule"),
         *("DeclaredTask", "Dependency", "Handler", "KeptOccurrences", "Listener", "TaskDecorator"),
         *("PendingConnection", "TaskRequest", "TaskTemplate", "WorkspaceBlock"),
+        *("BalancedCall", "Decision", "FirstResult", "Link", "NodeResult", "SignedVote"),
     }
 )
 """Classes that public members name, but that applications do not use."""

@@ -53,14 +53,26 @@ def run_in_bash(project: tuple[Path, dict[str, str]], commands: list[str]) -> st
     return done.stdout
 
 
-def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
-    """Nothing but the package: no server, no setting. Only the install line is left out."""
-    commands = blocks("sh")[0].splitlines()
-    assert commands.pop(0).startswith("pip install")
+def beside_worker(file: str, commands: str) -> list[str]:
+    """Returns the commands of a reader who starts the README's worker in another terminal."""
+    assert f"`coordq worker {file}`" in README
+    return [
+        f"coordq worker {file} 2> worker.log &",
+        "until grep -qs serves: worker.log; do kill -0 $!; sleep 0.1; done",
+        commands,
+        "kill $!; wait $!",
+    ]
 
-    output = run_in_bash(project, ["set -m", *commands, "wait"])
 
-    assert "Hello, Ada!" in output
+def test_the_first_task_runs_without_a_warning(project: tuple[Path, dict[str, str]]) -> None:
+    """Nothing but the package: no server, no setting."""
+    folder, environment = project
+    del environment["KUBERNETES_SERVICE_HOST"]
+
+    output = run_in_bash(project, beside_worker("greet.py", "python greet.py 2>&1"))
+
+    assert output == "Hello, Ada!\n"
+    assert "WARNING" not in (folder / "worker.log").read_text().upper()
 
 
 def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
@@ -108,13 +120,11 @@ def test_the_durable_agent_passes_its_rehearsal(project: tuple[Path, dict[str, s
     assert "found no fault" in output
 
 
-def test_the_team_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
-    pytest.importorskip("loro", reason="the example installs the extra `plans`")
+def test_the_team_runs_as_pasted_and_has_one_bill(project: tuple[Path, dict[str, str]]) -> None:
     folder, _ = project
-    (folder / "team.py").write_text(block_with("python", "run_plan"))
-    install, *commands = block_with("sh", "team.py").splitlines()
-    assert install == "pip install '.[plans]'"
+    (folder / "team.py").write_text(block_with("python", "ctx.ask"))
 
-    output = run_in_bash(project, [*commands, "wait $!"])
+    output = run_in_bash(project, beside_worker("team.py", block_with("sh", "enqueue report")))
 
-    assert "build is done, test is done" in output.splitlines()
+    assert output.startswith("An answer to 'Why bees?'\n")
+    assert "expert: 800 units" in output

@@ -60,7 +60,7 @@ class AsyncConsensusGroup:
     so restart the program. Only `watch` and readers of a log notice a restore. Other calls continue
     with the restored data.
 
-    coordq cannot detect a disconnected replica of Redis, or replication that a hosting service
+    The check misses a disconnected replica of Redis, and replication that a hosting service
     hides. Restoring a backup, a disk that does not sync, or another program that writes coordq's
     keys breaks the guarantees of elections, keys and logs.
 
@@ -131,7 +131,7 @@ class AsyncConsensusGroup:
         has ended never becomes valid again, so call `lead` again to return to the election. A
         leader that works in other threads can block in `term.wait_until_lost()`.
 
-        coordq never compares the clocks of two machines, so a candidate knows that a leader is gone
+        The clocks of two machines are never compared, so a candidate knows that a leader is gone
         only after it has watched it for a whole lease. `term.is_valid` can be wrong if a virtual
         machine's clock stops. Checking `term.epoch` where you write protects against this too.
 

@@ -699,7 +699,7 @@ class AsyncBusAPI(AsyncAPIBase):
     async def delete_group(self, name: str) -> None:
         """Deletes a consumer group, with the messages that wait for it.
 
-        coordq cannot tell an agent that you have renamed, removed or moved to other queues from an
+        The bus cannot tell an agent that you have renamed, removed or moved to other queues from an
         agent that is down, so delete its old groups yourself.
 
         If you rename or remove only a listener, the new workers log a warning when the last old

@@ -188,6 +188,9 @@ class TasksAPI(APIBase):
         `depends_on` takes ids, UUIDs or handles of tasks that must succeed first. When one of them
         fails or is cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
+        If this task was cancelled because one of those had failed, you can retry it once they have
+        succeeded. An earlier retry raises Conflict.
+
         Raises:
             InvalidInput: The name, the arguments or an option is not valid.
             QueueFull: The queue is at its `max_backlog` or `max_bytes`.
@@ -314,7 +317,8 @@ class TasksAPI(APIBase):
         each item is then sent as a separate batch.
 
         Raises the errors of `enqueue`. QueueFull and NotReplicated list the `ids` of all items in
-        order, so that you can repeat the call without creating duplicates.
+        order. Repeat the call with each ID as its item's option `id`, and only the missing tasks
+        are added.
         """
         task_name = None
         if tracing.tracer is not None:
@@ -446,6 +450,9 @@ class TasksAPI(APIBase):
 
         For a task that requests a verdict, returns the same value as `client.verdicts.get`.
 
+        The result is plain JSON. The handler's own exception is never raised, but
+        `TaskFailed.error` has its `type`, `message` and `traceback`.
+
         Raises:
             TaskFailed: The task has used up its attempts.
             TaskCancelled: The task was cancelled.
@@ -514,6 +521,12 @@ class TasksAPI(APIBase):
         """Finds tasks that hold a permit or key needed by the task they are waiting for.
 
         Confirming a deadlock takes up to three seconds. The call is read-only.
+
+        It also finds a cycle that leads through grandchildren, flows or unique keys, or in which
+        several parents fill a limit together. Nothing is reported while another task that holds a
+        permit can still end. A wait with a timeout counts as part of a deadlock until it times out.
+        The search follows about 1,000 tasks, and 50 tasks of one batch. It does not see the waits
+        of a thread that a handler has started without copying its context variables.
         """
         with features.loading:
             from coordq.work.explain._sync.wait_graph import find_deadlocks
@@ -563,6 +576,10 @@ class TasksAPI(APIBase):
         The task may be unfinished, or have ended. The folder lacks what is not stored: excluded
         files, and the files of the starting point that no step has changed. If the task has had
         several workspaces, the last one with changes is written.
+
+        Stored files expire with the task, by default a day after it has succeeded. Neither the
+        dashboard nor the HTTP API, MCP or A2A serves their contents, but an exported journal
+        contains them.
 
         Returns:
             The sorted paths of the files and links, relative to the folder.
@@ -639,6 +656,12 @@ class TasksAPI(APIBase):
     ) -> Iterator[OutputItem]:
         """Yields the values a task passes to `ctx.emit`, then an item for the task's outcome.
 
+        The stream stays open while the task waits or is retried. A task keeps the latest 8 MiB of
+        its output until its result expires, and a nearly full Redis deletes the output of succeeded
+        tasks earlier. If a failover loses chunks that a reader has already received, the reader
+        gets a drop, and then the output from the start. With `children`, the stream has only chunks
+        and drops before its end, and new items come as they arrive.
+
         Args:
             task_id: The task.
             after: The `cursor` of the last item already received. By default, reading starts at the
@@ -705,6 +728,11 @@ class TasksAPI(APIBase):
         A page never contains duplicates, but the pages are not a snapshot: a task that changes its
         state meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
 
+        Pass `cursor=page.cursor` with the same filters for the next page, until the cursor is None.
+        With `max_scanned`, a page can be empty although more tasks follow. Filters have no index,
+        so a search through a large backlog can be slow. The failed tasks are only the dead letters
+        that still exist.
+
         Args:
             state: only tasks in this state. "held" selects tasks with `Task.held` set, which are
                 sorted and filtered by the time they were first held. "retrying" selects the
@@ -752,6 +780,9 @@ class TasksAPI(APIBase):
 
         Pass them to `cancel_many` once a person has confirmed their number. Tasks that run `on_end`
         callbacks are left out unless you filter by their queue.
+
+        A task that arrives later is not selected. Every bulk action selects its tasks first in this
+        way, which takes about 200 MB of the caller's memory for a million tasks.
         """
         wanted = select(state, **filters)
         asked_ms = created_ms(new_id())
@@ -802,6 +833,43 @@ class TasksAPI(APIBase):
         The task's descendants are cancelled too, even if the task itself has failed, unless they
         were spawned as detached. `client.jobs` cancels all that a task has caused.
         A task with stored steps ends only when a worker has replayed it for its clean-up steps.
+
+        Until its record expires, `retry` starts a cancelled task again, which is a way to pause and
+        resume it. Retrying a cancelled parent also restarts its cancelled children, but any task
+        that has run clean-up steps fails instead.
+
+        **Clean-up steps** are the steps with `cleanup=True`, and those that are called while an
+        error or the cancellation is being handled. That includes the functions that an `except`
+        block calls, and the asyncio tasks and threads that it starts. A slow fallback therefore
+        belongs after the block.
+
+        A running step with `cleanup=True` is allowed to finish, whereas a cancellation interrupts
+        other clean-up steps, which then run again. They are stored and retried like other steps,
+        and share 30 seconds in each run, of which `ctx.remaining()` returns the rest. Enqueue
+        longer work with `ctx.client` in a step. After a total timeout or the timeout of the last
+        attempt, each step gets a single attempt.
+
+        A step with a plain function cannot be interrupted, even in an async handler. The clean-up
+        steps spend up to 10 of their 30 seconds waiting for it, so a longer function should check
+        for cancellation. A sync handler has to wait for its own threads, as
+        `with ThreadPoolExecutor()` does, or the task can end before they have run their clean-up
+        steps.
+
+        **A task that is not running** is `ready`, with `cancel_requested` set, until a worker has
+        replayed it. Code outside steps runs as in any replay, for up to 30 seconds. If its last
+        wait was answered before the cancellation, and the handler returns without a new step, spawn
+        or wait, the task succeeds. A task without stored steps is cancelled at once, unless its
+        wait has passed through a `finally` block with a step, or its run still waits in memory.
+
+        The clean-up run needs a worker, a queue that is not paused, and room in the task's limits.
+        It is repeated if an error outside steps ends the replay early. After five minutes without
+        such a run, the task ends, and its error says that it has not cleaned up. So does the error
+        of a task that was purged or shed.
+
+        **With `force`**, the task's limits and unique key are freed at once, and the error says
+        that it has not cleaned up. This also works for a task that is already waiting for its
+        clean-up, for filters and for flows, and is called "End now" in the dashboard. A running RQ
+        job is only asked to stop.
 
         Args:
             task_id: The task.
@@ -884,6 +952,8 @@ class TasksAPI(APIBase):
         The task keeps its attempts and its timeouts. If a worker is currently replaying the task,
         the call waits up to 10 seconds.
 
+        A step whose stored result no longer matches its type runs again.
+
         Args:
             by: The name of the person who made the decision. It is stored with the task; see
                 `resumes`.
@@ -924,6 +994,9 @@ class TasksAPI(APIBase):
         immediately, or if the task would repeat its error without `from_step`. Without `from_step`
         and `current_options`, a held task is only tried again, and keeps its attempts and timeouts.
 
+        With `from_step`, the task is rewound. `coordq.RewindPreview` says what a rewind drops, and
+        when it is rejected.
+
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
                 budget has stopped are retried too.
@@ -932,8 +1005,8 @@ class TasksAPI(APIBase):
                 succeeded. Children that were spawned after the step are cancelled first.
             expected_version: With `from_step`, the `version` from `preview_retry`.
             current_options: Gives the task the `timeout`, `total_timeout`, `expires`,
-                `max_attempts` and `backoff` that it declares now. Otherwise it keeps the options
-                with which it was enqueued.
+                `max_attempts` and `backoff` that it declares now. They replace even the values that
+                its caller had set. Otherwise it keeps the options with which it was enqueued.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
@@ -1043,6 +1116,10 @@ class TasksAPI(APIBase):
         Without `task_id` it returns the most urgent matching task, or None if none may start.
         With `task_id` it claims that task for 10 seconds. Continue with `claimed(claim.key)`.
 
+        Checkpoints and child tasks need a worker. A task counts as declared up to half a second
+        after the first worker declares it. If the claiming program is killed, its last moments are
+        missing from its statistics.
+
         Args:
             expected_version: Raise Conflict unless the task still has this version.
             me: The name of the agent, by which its statistics are kept.
@@ -1136,6 +1213,11 @@ class TasksAPI(APIBase):
     ) -> None:
         """Approves a task's pending approval request, so that the task continues.
 
+        The first answer decides, and a later one raises Conflict. `by` is recorded as you give it,
+        so your application has to check who may approve. If several approvals are open, the answer
+        has to name its `key` or its `request`. A task that has used dozens of keys always needs the
+        `request`.
+
         Args:
             task_id: The task ID, or a flow ID together with the name of a `node`.
             value: The value that the task receives.
@@ -1179,6 +1261,11 @@ class TasksAPI(APIBase):
 
         To reach only one task, such as a chat, use `signal_with_start`.
 
+        Without a `ttl`, the newest 1,000 signals of one name that have woken nobody are kept. A
+        child task counts as existing since its parent was enqueued. With a `ttl`, a signal is kept
+        even if it has woken a task, and also reaches tasks that are enqueued later. `ttl=0` reaches
+        only the tasks that are waiting.
+
         Args:
             value: JSON that the tasks receive.
             ttl: Seconds for which the signal is kept for the later waits of any task, or 0. By
@@ -1203,6 +1290,31 @@ class TasksAPI(APIBase):
         arguments of the last call, as after `ctx.continue_as_new`. If the task fails, unread
         signals wait for its retry or for the next signal. If it is cancelled, they are cancelled
         with it.
+
+        A signal is read when a wait gets it. It then moves to the task's journal, so a retry or a
+        replay gets the same signal at the same wait. Until then it is stored with the task, and
+        does not expire. `coordq show`, `coordq why` and `Task.unread_signals` say how many are
+        unread. A task that starts again for a late signal keeps its ID, and its result is that of
+        its last round.
+
+        If a handler that was started for signals returns without reading any, the task becomes a
+        dead letter with the reason `unread-signals`. The usual cause is a misspelled name. No later
+        task gets these signals.
+
+        Any other dead letter keeps its unread signals, even after `expires` or `total_timeout`, and
+        they are deleted with it. A retry continues with the signal at which the task failed. If
+        another signal comes first, it starts a new task, which takes over the unread ones in their
+        order, but not the one that had failed.
+
+        The unread signals of a cancelled task do not go to the next task, but are kept for a retry
+        as long as its record. While a task is stopping or cleaning up, wait for its end and send
+        the signal again. A rewind keeps the unread signals, but does not deliver again those that
+        were read after its step. Its preview shows them, and `coordq task journal` has their whole
+        values.
+
+        When the client repeats a call whose reply was lost, no second signal is sent. In a task,
+        make the call in a separate step, with `idempotency_key=ctx.idempotency_key`. In a Django
+        transaction, use `transaction.on_commit`, since the call sends at once.
 
         Args:
             task: `chat.item(...)`, `(name, args)` or `(name, args, options)`. It needs the option

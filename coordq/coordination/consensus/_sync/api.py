@@ -53,6 +53,19 @@ class ConsensusGroup:
     OutcomeUnknown, in which case it takes effect at most once. Without etcd, the store is the
     namespace's Redis, and calls raise UnsafeServer unless Redis is a single server with an
     append-only file.
+
+    After StoreFull, as after OutcomeUnknown, read the key to find out whether the write took
+    effect. If the code of UnsafeServer is `store-replaced`, the store was restored from a backup,
+    so restart the program. Only `watch` and readers of a log notice a restore. Other calls continue
+    with the restored data.
+
+    The check misses a disconnected replica of Redis, and replication that a hosting service
+    hides. Restoring a backup, a disk that does not sync, or another program that writes coordq's
+    keys breaks the guarantees of elections, keys and logs.
+
+    With etcd, a client talks to one member, and moves on to the next when that one fails or has no
+    leader. It learns of new members automatically, so an address works as long as one of its
+    members is running. While etcd elects a new leader, calls pause and then continue.
     """
 
     def __init__(self, runner: ConsensusRunner, address: ScopeAddress) -> None:
@@ -69,6 +82,15 @@ class ConsensusGroup:
 
     def group(self, name: str, *, consensus: str | None = None) -> ConsensusGroup:
         """Returns a group within this one, with its own elections, keys and logs.
+
+        Groups can be nested, and no transaction spans two of them. Epochs of different groups
+        cannot be compared, so store a leader's reports under the name of its group.
+
+        Groups that share a store have fewer conflicts, but all stop when that store does. A group
+        with its own etcd continues alone, for as long as it needs no decision of another group.
+        Never give the share of a silent group to another one, since it may only be cut off and
+        still be using it. A caller that repeats a request has to go to the group that owns the
+        decision.
 
         Args:
             consensus: The URL of a separate etcd cluster for the new group. Every user of the group
@@ -99,6 +121,14 @@ class ConsensusGroup:
         """Waits until elected, renews the lease in the background, and resigns after the block.
 
         The block is not interrupted when the term ends, so check `term.is_valid`.
+
+        The sync client renews the lease on your event loop, so do not block the loop. A term that
+        has ended never becomes valid again, so call `lead` again to return to the election. A
+        leader that works in other threads can block in `term.wait_until_lost()`.
+
+        The clocks of two machines are never compared, so a candidate knows that a leader is gone
+        only after it has watched it for a whole lease. `term.is_valid` can be wrong if a virtual
+        machine's clock stops. Checking `term.epoch` where you write protects against this too.
 
         Args:
             lease: Seconds from this leader's last renewal until another may take over, 0.1 to 3600.
@@ -157,6 +187,8 @@ class ConsensusGroup:
     def get(self, key: str, *, stale: bool = False) -> RegistryEntry:
         """Returns a key's latest value and version. For a missing key `exists` is False.
 
+        With `stale`, this also works while etcd has no majority.
+
         Args:
             stale: Accept an answer from a single voter. The entry was committed, but may be
                 arbitrarily old.
@@ -166,6 +198,9 @@ class ConsensusGroup:
 
     def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
         """Writes a JSON value of at most 1,000,000 bytes, and returns it with its new version.
+
+        There are no transactions over several keys, so put things that must change together into
+        one value.
 
         Args:
             key: 1 to 200 letters, digits or characters from `_./:@=-`.
@@ -365,6 +400,14 @@ def connect_consensus(
     url: str | None = None, *, namespace: str | None = None, timeout: Duration = 10.0
 ) -> ConsensusAPI:
     """Returns the API of `client.consensus` without a client. It connects on first use.
+
+    With etcd, it needs no Redis.
+
+    To renew certificates, replace the files that `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile`
+    name in the address of etcd. Clients need no restart. While a file is incomplete, or the key
+    does not match the certificate, they log a warning and keep the previous certificates. To change
+    the certificate authority, first give all members and clients a file with both the old and the
+    new one.
 
     Args:
         url: The address of etcd, as in `etcd://a,b,c`. The default is COORDQ_CONSENSUS, and without

@@ -36,6 +36,13 @@ class GossipAPI:
     seeds from Redis on the first call, and again in the background if all workers and supervisors
     disappear. Nothing else needs Redis. All methods raise GossipUnreachable if no seed answers, and
     InvalidSetting if the gossip key or the `gossip` extra is missing.
+
+    Each member probes another twice a second, and passes news on ten times a second. Members that
+    lack the CPU for that answer late and are suspected, which happens when hundreds of them share a
+    few cores. COORDQ_GOSSIP_SLOWDOWN multiplies the intervals.
+
+    A supervisor counts a member as dead only after gossip has reported it dead for five seconds,
+    because a member that was merely slow soon refutes the report.
     """
 
     def __init__(self, redis: RedisURL, seeds: str | None = None) -> None:
@@ -61,6 +68,15 @@ class GossipAPI:
     ) -> list[GossipMember]:
         """Returns the members that are alive or suspected, this client included, sorted by name.
 
+        A worker is one member, however many child processes it has. It publishes this metadata:
+
+        - `kind`: "worker". Other members have "supervisor" or "client".
+        - `zone`: the worker's `--zone`, or else its host.
+        - `load`: the share of its slots that are busy. The larger the fleet, the less often it is
+          updated.
+        - `capabilities`: the capabilities of its agents, up to 256 bytes.
+        - `redis`: "unreachable" while it cannot reach Redis.
+
         Args:
             zone: Only members in this zone.
             capability: Only members that have this capability.
@@ -74,6 +90,10 @@ class GossipAPI:
 
         A client that has not joined yet does so when the iteration begins. A consumer that falls
         4,096 events behind gets `events-lost`, and should read `members` again.
+
+        The kinds are `member-joined`, `member-updated`, `member-suspect`, `member-recovered`,
+        `member-dead`, `member-left`, `member-cut-off`, `member-reconnected` and `broadcast`. These
+        are the views of one member, so a member that is reported dead may be back a moment later.
 
         Args:
             timeout: Seconds after which the iteration ends. By default, it never ends.

@@ -123,6 +123,20 @@ class MemoryAPI(APIBase):
     (`unknown-tenant`).
 
     Bad arguments raise InvalidInput, and nothing is stored.
+
+    An entry's *strength* is its importance, halved for each week in which nobody has added it or
+    found it in a search. Entries that are used often fade more slowly. Once a minute, the leading
+    supervisor moves entries to the cold tier if they are weaker than 0.05, superseded, or not among
+    the strongest 10,000. A cold entry that is used again can become warm again.
+
+    When no more entries can be moved out, the memory is full, but searching and forgetting still
+    work. If Redis has a `maxmemory`, the memory takes about a quarter of it at most, so that tasks
+    always have room.
+
+    Tenants share these limits. The weakest entries of the tenant that holds the most become cold
+    first, so a high importance cannot push out the entries of others. A tenant that holds more than
+    a tenth of the memory gets `memory-full` at 90 % of a limit, which leaves room for the smaller
+    ones.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -152,6 +166,20 @@ class MemoryAPI(APIBase):
         embedder: Embedding = None,
     ) -> Self:
         """Returns a view of the memory with the given defaults changed, without calling Redis.
+
+        The default embedder is `COORDQ_MEMORY_EMBEDDER`, or else "semantic" if that extra is
+        installed. Its model knows only English, so name a multilingual one for other languages. A
+        function must return a vector for each text, and needs only numpy, which the extra `routing`
+        installs.
+
+        The memory gets its tenant in the same way as `delay` does, with every client, and also in
+        steps, listeners, dependencies and hooks such as `on_end`. A tenant's task cannot read,
+        count or delete the entries of another tenant, even by their IDs or with `scope="*"`.
+
+        Code without a tenant, such as a script or the dashboard, can read all scopes. To work for
+        one tenant there, call `using(tenant="acme")`, or run `coordq memory search --tenant acme
+        --scope '*'`. A task can choose another tenant in the same way, or none with `tenant=""`,
+        which is required to forget a global entry.
 
         Args:
             namespace: A separate part of the memory, such as a project's. Initially "default".
@@ -191,6 +219,11 @@ class MemoryAPI(APIBase):
         Adding a duplicate increments the existing entry's `count`, merges the tags, and keeps the
         higher importance and the later expiry. Entries are duplicates if they have the same type,
         scope and data, and their content differs at most in the whitespace between words.
+
+        Case and indentation count. This method runs no model, even with an embedder.
+
+        Use the type `episodic` for something that has happened, `semantic` for something that is
+        true, `procedural` for how to do something, and `working` for what an agent is doing now.
 
         Args:
             type: One of working, episodic, semantic, procedural, refinement_trace and
@@ -278,6 +311,10 @@ class MemoryAPI(APIBase):
 
         Entries in the old store are no longer found. You do not need this call after restoring a
         backup of the old store.
+
+        Redis records which store the fleet uses, and a process that is configured with a different
+        store gets WrongColdStore. If the store is lost and has no backup, call this method to
+        continue with an empty store.
         """
         self._cold.bind(force=True)
 
@@ -408,6 +445,15 @@ class MemoryAPI(APIBase):
         count_use: bool = True,
     ) -> list[MemoryEntry]:
         """Returns the entries that best match `text`, by words and, with an embedder, by meaning.
+
+        An entry matches by words if its text, tags or data share a word with `text`. Case and
+        accents do not matter, and English words also match by their stem, so "deploy" finds
+        "deploying". Common English words such as "the" are ignored. The filters apply before the
+        limit.
+
+        For a search by meaning, long texts are divided into passages of up to 500 bytes, and the
+        most similar passage counts. If the embedder fails, the search uses only words and logs a
+        warning, and `stats().ranking` says why.
 
         Args:
             text: Plain words, without operators; "" returns the entries that changed last.
@@ -551,6 +597,9 @@ class MemoryAPI(APIBase):
     ) -> AddedEntry:
         """Remembers a decision with each vote and reason, as an `expert_consensus`; see `add`.
 
+        With an outcome or a verdict, an agent agrees if it gave the winning answer, whatever that
+        was, so word the decision accordingly. Without a majority, nobody agrees.
+
         Args:
             decision: What was decided.
             votes: An ExpertVote, or a dict of its fields, for each agent; or only counts, such as
@@ -665,6 +714,9 @@ class MemoryAPI(APIBase):
 
         Only the tasks of the view's tenant are returned. A view without a tenant returns the tasks
         that have no tenant; see `using`.
+
+        Claims of plan items are found for up to 90 days. To keep outcomes for longer, use
+        `set_rule`.
         """
         caller = self._caller()
         tenant = ALL if caller.sees_all_tenants else caller.tenant
@@ -814,6 +866,11 @@ class MemoryAPI(APIBase):
         options keep their values. By default, a new rule records the failures of all tasks in all
         queues, with the importance 0.3, in the scope "global", and without payloads.
 
+        A rule misses events if the leader falls behind the event stream by more than 8,192 entries,
+        or by more than the stream's age limit. When the memory is 90 % full, the leader stops
+        recording until you make room or delete the rule, so use Postgres for a rule that matches
+        many events.
+
         Args:
             name: The name of the rule.
             events: Any of running, succeeded, failed, retrying, cancelled, skipped, released,
@@ -867,6 +924,8 @@ class MemoryAPI(APIBase):
         The preference applies to workers and to `client.tasks.claim`, and needs a leading
         supervisor. An agent never waits for others if it has fewer than three runs of similar
         tasks, or none in the last ten minutes.
+
+        Tasks count as similar if their names share words.
 
         Args:
             head_start: How many seconds, at most 10, a new task is reserved for the better agents.
@@ -972,6 +1031,9 @@ class MemoryAPI(APIBase):
         All lines are checked before the first is stored. Only `content` is required. Entries that
         already exist are skipped, so an import can be repeated. Importing a later version of an
         existing entry supersedes that entry. Each line's scope is interpreted as in `add`.
+
+        You can write such lines yourself to load existing knowledge. Vectors are not exported, so
+        call `embed` afterwards.
 
         Returns:
             How many entries were `imported`, were `known` already, and have `expired`.

@@ -43,7 +43,18 @@ if TYPE_CHECKING:
 
 
 class PlansAPI(APIBase):
-    """Shared plans. Opening one needs `pip install 'coordq[plans]'`."""
+    """Shared plans. Opening one needs `pip install 'coordq[plans]'`.
+
+    Once a plan is loaded, an edit, a claim or a start reads only the items that it affects, and the
+    tasks that are unfinished or have failed. Loading a plan, trimming it and `progress()` read all
+    items.
+
+    The MCP server, the dashboard and the worker that runs a plan each keep up to 32 replicas in
+    memory, for ten minutes each, and catch up with Redis before every use. A deleted or erased plan
+    is never served from there, but can stay in that memory until the ten minutes are over.
+
+    Edits are not signed, so anybody who can write to Redis can forge them.
+    """
 
     def __init__(self, engine: Engine, client: Any) -> None:
         super().__init__(engine)
@@ -69,6 +80,22 @@ class PlansAPI(APIBase):
         retention: Duration | None = None,
     ) -> Plan:
         """Returns a new replica of a plan. It syncs in the background until it is closed.
+
+        After a fork, the new process has to open the plan again.
+
+        After a successful run, an edit, the start of an item or a new run cancels the plan's expiry
+        until the next run succeeds. Opening the plan restarts the `retention`, unless you only pass
+        `create=False`. Reading it with `get` changes nothing.
+
+        A plan does not expire while a task that has run it can run again, for example because that
+        task waits for an approval, is a dead letter, or can be retried from an earlier step. If the
+        period has passed meanwhile, the plan expires within about an hour once the task can no
+        longer run. A failed `run` does not keep a plan that a later run has completed. A task that
+        only knows a plan's name or an item's task ID keeps neither the plan nor the result.
+
+        Each worker looks for expired plans once a minute, so plans expire without a supervisor, but
+        only while a worker is running. An edit that races with the expiry may never be
+        acknowledged.
 
         Args:
             me: The author name for this replica's edits. Several replicas may share a name.
@@ -123,6 +150,9 @@ class PlansAPI(APIBase):
         No worker or supervisor is needed, since the wait itself frees items whose lease has
         expired. Redis keeps a plan's newest 1,000 events, and one call returns up to 100.
 
+        An edit of many items reports only the first 100. A review that has sent work back still
+        reports how its claim ends, so read the item's status before you act on an event.
+
         Args:
             after: The `cursor` of the previous call. Without it, only later events are returned.
             timeout: Seconds after which the call returns without events. None waits forever.
@@ -145,6 +175,23 @@ class PlansAPI(APIBase):
 
         After a success, the plan expires with its results unless it is edited again. See
         `retention` in `open`.
+
+        The worker that runs the plan needs the extra `plans`. An item without a `task` also counts
+        as finished once its status is set to `done`. If the plan runs for a tenant, an item that
+        names a different tenant is rejected.
+
+        An item can never start if an item in its `after` has failed, was cancelled, or is not in
+        the plan, or if it is part of a cycle. The `coordq retry` command in the error message lists
+        the failed tasks, the plan's task, and the task that has run the plan. If a budget has
+        stopped the plan, `coordq retry ID --budget UNITS` for the task with that budget is enough.
+
+        If you cancel the plan's task or your own and then retry it, the items that were cancelled
+        with it continue. A retry from an earlier step runs the plan again, so it needs `again=True`
+        for that. An item without a task is repeated by reopening it, or by `plan.claim(id,
+        again=True)`.
+
+        If a failover loses an item's outcome, the item runs again, and its dependents wait. An item
+        that starts during the failover can still overlap with the repeated item.
 
         Args:
             again: Whether to restart, once, the items whose tasks have failed or were cancelled.
@@ -196,8 +243,19 @@ class PlansAPI(APIBase):
     def delete(self, name: str) -> bool:
         """Deletes a plan with its edits, conflicts and results. Returns whether it existed.
 
-        A result stays while an unfinished task needs it, or if its task has its own `result_ttl`.
-        Open replicas raise NotFound (plan-not-found) once they learn of the deletion.
+        That includes the results of earlier tasks of its items. In a replica that is still open,
+        `sync` raises NotFound (plan-not-found), and so does `close` if edits were unsent. Opening
+        the name again creates an empty plan.
+
+        After a deletion or an expiry, the following remain:
+
+        - Results that an unfinished task or a dead letter has waited for, directly or through
+          `ctx.run_plan`, until that task can no longer run again.
+        - Results of tasks that have their own `result_ttl`, for that time.
+        - Items that are still running, and dead letters. Their results are then kept for at least
+          ten minutes.
+        - Snapshots of the plan in the memory, which have their own limits.
+        - A small marker, for 90 days. A replica that reconnects after that restores the plan.
 
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).

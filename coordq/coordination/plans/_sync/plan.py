@@ -79,6 +79,22 @@ class Plan(PlanView, APIBase):
 
     Reads and edits are local and never wait for Redis. Edits are sent in the background, so they
     can be lost if the process exits before `sync` or `close` has returned.
+
+    While Redis is unreachable, full or read-only, edits wait in your process, and are sent when it
+    is back. If Redis loses edits, open replicas send them again. An edit is lost if no open replica
+    has it. It can also be lost if a new replica writes to an emptied Redis first, or if the plan is
+    trimmed before the other replicas reconnect.
+
+    If two agents set the same field at the same time, one value is kept, regardless of the clocks
+    of their machines, and the other is a conflict. Other concurrent edits are settled like this:
+
+    - A label that one adds and the other removes stays.
+    - The additions to and removals from `after` of both apply.
+    - Both additions to a counter count.
+    - Edits of `item.text` are merged character by character. If both replace the whole
+      `description`, one text is a conflict.
+    - An item that one edits and the other removes stays removed, and the edit is a conflict.
+    - Two new items with the same ID become one item, with the fields of both.
     """
 
     def __init__(self, client: Any, plans: OpenPlans, replicator: Replicator) -> None:
@@ -121,7 +137,8 @@ class Plan(PlanView, APIBase):
     def trim(self) -> None:
         """Replaces the plan's edit history with a snapshot now.
 
-        Replicas also do this automatically. It raises the same errors as `sync`.
+        One of the writers does this automatically after 5,000 edits (`trim_after` of `open`), or
+        sooner if they are large. It needs no supervisor. It raises the same errors as `sync`.
         """
         self._call(self._replicator.trim)
 
@@ -222,6 +239,10 @@ class Plan(PlanView, APIBase):
         In a handler, the new task is a child: it shares its parent's budgets, tenant and trace, and
         is cancelled with it. To start all items in their order, use `client.plans.run`.
 
+        If you have set an `assignee`, only that agent gets the item's task, even after a retry or
+        with `again`. Otherwise the field only shows which agent runs the task, and does not
+        restrict later tasks.
+
         Args:
             again: Whether to start a new task even if the item is done, failed or cancelled.
             **options: Any of coordq.TaskOptionsDict, except id, unique and on_full="shed".
@@ -259,7 +280,32 @@ class Plan(PlanView, APIBase):
         Of all agents that claim an item at once, exactly one gets it. The item's status and
         progress then mirror those of the claim. After `release`, or when the lease expires, the
         item can be claimed again. An item that was assigned goes only to its `assignee`. The item's
-        `args` and `options` apply as they were when an agent first tried to claim it.
+        `args` and `options` apply as they were when an agent first tried to claim it. To change
+        them later, reopen the item.
+
+        An item's `options` can be `limits`, `cost`, `tenant`,
+        `max_attempts`, `backoff`, `timeout`, `total_timeout`, `delay`, `at`, `estimate`,
+        `result_ttl` and `headers`, but not `limits` and `tenant` in a namespace with several
+        shards.
+
+        To hand an assigned item over, change or remove its `assignee`. This does not end an
+        existing claim.
+
+        Each claim is a task in the queue `plan-items`, which no worker serves. Its ID is
+        `item.task_id`, so `client.tasks.result(item.task_id)` returns what the agent has passed to
+        `finish`, for up to 90 days.
+
+        `claim.progress` also publishes on the topic `task.progress`, but only while somebody
+        subscribes to it. A report belongs to an item if its `body["id"]` equals `item.task_id`. An
+        agent that is stuck calls `claim.blocked(reason)`, which marks the item as blocked, and
+        returns the entries of the memory that may help. Add a lesson with `claim.memory.add` before
+        `finish`, so that a crash between the two calls cannot lose it.
+
+        `claim.finish(reason, reject=item)` edits the plan first, and ends the claim afterwards. If
+        the edit is refused, the reviewer still holds its claim. If the reviewer crashes or loses
+        its lease after the edit, the work has been sent back, and repeating the call has no second
+        effect. If two reviewers reject the same item, it gets both reasons. If they do so at the
+        same moment, one reason is recorded as a conflict instead.
 
         Args:
             item: The item or its id. By default, the most urgent free item that matches this agent.
@@ -577,6 +623,9 @@ class Plan(PlanView, APIBase):
         An item's duration is predicted from its task's progress reports, or else from earlier tasks
         of the same name, or else from its `estimate`. Items are assumed to run in parallel unless
         `after` orders them.
+
+        For a claimed item, the estimate takes precedence over earlier durations. A busy fleet takes
+        longer than the forecast says.
 
         Raises:
             RedisUnreachable: Redis cannot be reached. This is never raised after `go_offline`,

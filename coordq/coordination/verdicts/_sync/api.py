@@ -115,6 +115,13 @@ class VerdictsAPI(APIBase):
 
         For flows, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
+        The task is stored under the name `coordq.verdict`, so that no ordinary worker runs your
+        handler by mistake. A worker of its queue asks the judges and collects their signatures,
+        which takes one of its slots. If that worker dies, another worker continues the same
+        decision. You can list and cancel the task like any other.
+
+        The answer can have 200 KiB, like the arguments.
+
         Args:
             task: The task that the judges run: its name, or its function. If you pass the function,
                 `args` is validated against it, and its declared options apply, except `timeout`,
@@ -193,6 +200,10 @@ class VerdictsAPI(APIBase):
         task_id: Id | None = None,
     ) -> Verdict:
         """Verifies that a JSON verdict from a flow or a spawned task matches a request.
+
+        A flow's result, a later node and `ctx.wait_for` check nothing. `get`, `client.tasks.result`
+        and `coordq judges verdict` check the signatures only against the task as Redis holds it,
+        which a worker could have changed.
 
         Args:
             task: The name of the task that the verdict must be for.

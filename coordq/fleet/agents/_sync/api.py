@@ -163,6 +163,9 @@ class AgentsAPI(APIBase):
         You can override interests, zone, max_concurrency, weight and stand_ins. Pass None to remove
         an override.
 
+        An override takes precedence over the code, even after deploys. The role, the capabilities,
+        the tasks and the persona always come from the code.
+
         Args:
             expected_version: The version that the agent must have. Without it the change is merged
                 with concurrent ones.
@@ -272,6 +275,9 @@ class AgentsAPI(APIBase):
     ) -> builtins.list[AgentView]:
         """Returns agents that meet all conditions: best match of `text` first, then least busy.
 
+        An agent is `hosted` if a running worker has it, `external` if it was registered with
+        `register` and sends heartbeats, and otherwise `offline`.
+
         Args:
             capabilities: The capabilities that an agent must all have.
             task: The name of a task that the agent must be able to run.
@@ -321,6 +327,11 @@ class AgentsAPI(APIBase):
 
         The success rate is based mainly on runs of `task` and of tasks with similar names. See
         `client.memory.track_records`.
+
+        Preferred capabilities and free capacity each count for 30 %, the success rate for 25 %, and
+        the speed, compared with the fastest candidate, for 15 %. The success rate is estimated
+        cautiously, so 98 successes in 100 runs count for more than three in three. A half-open
+        breaker halves the score. If no agent matches, the list is empty.
 
         Args:
             similar_to: The task name to base the success rate on instead of `task`. Agents do not
@@ -374,6 +385,10 @@ class AgentsAPI(APIBase):
 
     def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until the agent is back. None removes the stand-in.
+
+        A stand-in can be a worker's agent, a subscription to its own mailbox, or an MCP client. It
+        also gets the messages that were already waiting in the absent agent's mailbox. In a
+        topology, it has the absent agent's links in addition to its own.
 
         Raises:
             AgentNotFound: There is no such agent.

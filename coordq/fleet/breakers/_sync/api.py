@@ -68,6 +68,18 @@ class BreakersAPI(APIBase):
     breaker is created by the first call. A closed breaker costs one Redis call every half second,
     plus one for each failure, and its state is cached for a second. While Redis is unreachable,
     calls are allowed, and Redis is retried every five seconds.
+
+    Because of that cache, other processes may continue calling for up to a second after a breaker
+    has opened. Without Redis, a breaker that the process knew to be open stays open for the rest of
+    its recovery time, and the process reports its counts when Redis is back.
+
+    A *closed* breaker counts calls, and an *open* one rejects them. After the recovery time it is
+    *half-open*: a few trial calls are made in the whole fleet, and the others are rejected. It
+    closes when all of them succeed, and opens when one fails. If a process dies during a trial
+    call, another call takes its place after a minute.
+
+    Each change of state is an event with its reason. A breaker that has had no calls for a day is
+    deleted, unless you have set its state or its thresholds.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -88,7 +100,8 @@ class BreakersAPI(APIBase):
     ) -> Guard:
         """Guards one call: `with client.breakers.guard("openai"): ...`.
 
-        Any Exception that leaves the block counts as a failure of the subject.
+        Any Exception that leaves the block counts as a failure of the subject. A cancelled call
+        counts neither as a failure nor as a success.
 
         Args:
             ignore: Exceptions that do not count.
@@ -140,7 +153,8 @@ class BreakersAPI(APIBase):
 
         The breaker opens when the last `window` (60 s) contains at least `min_calls` (5) calls and
         `failures` (5) failures, and the failed fraction reaches `failure_rate` (0.5). After
-        `recovery` (30 s), the breaker allows `probes` (3) trial calls.
+        `recovery` (30 s), the breaker allows `probes` (3) trial calls. With a `failure_rate` of 0,
+        only `failures` applies. The thresholds are stored in Redis, and apply to all processes.
 
         Raises:
             InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid

@@ -82,7 +82,17 @@ def _outgoing(
 
 
 class BusAPI(APIBase):
-    """Publishes and receives the messages of a namespace."""
+    """Publishes and receives the messages of a namespace.
+
+    A *channel* is a topic or an agent's mailbox. Every consumer group that has subscribed gets each
+    message of a channel, and one consumer of the group handles it. A listener's group exists from
+    the first start of that listener. If only one version of your code listens to a topic, and that
+    version has had no worker for about eleven minutes, the group unsubscribes from the topic.
+
+    A message from a handler has the ID of the task or message that caused it as `causation_id`, and
+    shares its `correlation_id`, which is the job's ID by default. Log the `correlation_id` to
+    follow one request through several agents.
+    """
 
     def __init__(
         self,
@@ -130,9 +140,21 @@ class BusAPI(APIBase):
         - `tenant`: the tenant for which the message's listeners run, or "" for no tenant. By
           default, they run for the current handler's tenant.
 
+        Critical messages are delivered first, and low ones wait as long as there are others. Low
+        ones are held back when the channel is 80 % full, and critical ones may fill it to 110 %.
+
+        A handler that waits for room frees its slot, but still counts against the limits that you
+        have set. A listener that publishes to the channel that its own message came from may fill
+        that channel to twice its capacity, and then waits like any other publisher. So give a
+        crawler's topic enough room for the pages that it has yet to visit.
+
+        Outside handlers, a second `publish` is a new message, unless you pass `once` and the same
+        `id`.
+
         Args:
             topic: Words separated by dots, such as `orders.created`.
-            body: Any JSON value.
+            body: Any JSON value, pydantic model or dataclass, of up to 1 MiB as JSON. It cannot
+                hold a `SecretStr`.
             on_full: What to do when the channel is full of unacknowledged messages. "wait" waits up
                 to `timeout` for room. "reject" raises ChannelFull. "shed" removes unread
                 low-priority messages, and drops the new message if that is not enough. Defaults to
@@ -283,6 +305,8 @@ class BusAPI(APIBase):
 
         The `sender` is excluded, and so are agents that the topology forbids it to send to.
 
+        With `wait`, a stand-in's acknowledgement also counts for the agent that it replaces.
+
         Args:
             wait: Seconds to wait until all receivers have acknowledged the message.
 
@@ -312,6 +336,10 @@ class BusAPI(APIBase):
         This method consumes nothing, and includes messages that were already handled. Each shard
         keeps about 2,000 copies for all agents together, which expire a day after the last message.
         Topic messages, session turns and answers to questions are not copied.
+
+        A copy has the first 2 KiB of the body. A broadcast for which a topology names hundreds of
+        agents is listed only for its sender. The agent's page in the dashboard shows the same
+        copies.
 
         Args:
             limit: The maximum number of copies. Defaults to 50.
@@ -468,6 +496,10 @@ class BusAPI(APIBase):
     def ask(self, to: str, body: Any, /, *, timeout: Duration = 30.0, **options: Any) -> Any:
         """Sends a question to an agent or a topic, and returns the answer.
 
+        If listeners that handle one message at a time wait for each other's replies, the newest
+        question fails, usually within a second. Some cycles are not detected, such as those through
+        a suspended task, and end only with the timeout.
+
         Args:
             to: An agent, or a topic with a dot, or `topic:<word>`. If several consumer groups
                 answer, only the first is used.
@@ -495,6 +527,8 @@ class BusAPI(APIBase):
 
         All parts belong to one answer. If the listener is retried and its new answer does not begin
         with the parts already yielded, AnswerRestarted is raised with the whole new answer.
+
+        A listener sends a part with `ctx.reply(part, last=False)`, and returns the last one.
 
         Args:
             timeout: Seconds to wait for each part. Defaults to 30.
@@ -553,6 +587,30 @@ class BusAPI(APIBase):
     ) -> Subscription:
         """Subscribes to future messages on the topics that match a pattern, such as `orders.*`.
 
+        Call `ack()` on each delivery, or `nack()` to have it delivered again, and
+        `extend_visibility()` during long work. A crashed consumer uses up one delivery of each
+        message that it held. To read an agent's mailbox, subscribe to `"@billing"`, and answer
+        questions with `delivery.reply(body)`.
+
+        A consumer without a group misses messages while it is disconnected, or if it freezes for
+        about 10 seconds while its channel is full. If it crashes, it can block publishers for that
+        long.
+
+        An open subscription outlasts an outage of Redis, and logs one warning about it. A loop over
+        it waits, and so do `ack`, `nack` and a final `reply`. `receive(timeout=5)` returns None,
+        but with the sync client it can be late by up to `redis_timeout`. Opening and closing a
+        subscription do not wait, and raise RedisUnreachable. If Redis comes back without its data,
+        a subscription to a named group or a mailbox raises NotFound.
+
+        Causal order keeps an answer from overtaking its question across topics or priorities.
+        Listeners cannot use it, because the processes of a worker share their group.
+
+            me = coordq.CausalContext("ada")
+            with client.bus.subscribe("talk.*", order="causal", causal=me) as talk:
+                client.bus.publish("talk.asked", "north?", priority="low", causal=me)
+                client.bus.publish("talk.told", "south!", priority="critical", causal=me)
+                print(talk.receive(timeout=5).body)  # north?
+
         Args:
             *patterns: `*` matches one word, and a final `**` matches any number of words.
                 `@<agent>` is an agent's mailbox. Without patterns, an existing group is unchanged.
@@ -608,7 +666,16 @@ class BusAPI(APIBase):
     # -- Managing consumer groups and channels -----------------------------------------------------
 
     def groups(self) -> list[GroupView]:
-        """Returns all consumer groups with their lags, sorted by name."""
+        """Returns all consumer groups with their lags, sorted by name.
+
+        A group's `lag` is the number of messages that it has not read or not acknowledged, in all
+        its topics. It includes the events that the group subscribes to, and the turns of sessions
+        that are addressed to an agent. A large lag of recent messages indicates a burst, while a
+        growing `oldest_age_ms` means that the group is stuck or too slow.
+
+        The dashboard shows the lags under Agents, Topics. The metrics are
+        `coordq_consumer_group_lag` and `coordq_consumer_group_oldest_message_age_seconds`.
+        """
         return operations.with_lags(self._engine, operations.groups(self._engine))
 
     def group(self, name: str) -> GroupView:
@@ -626,6 +693,27 @@ class BusAPI(APIBase):
 
     def delete_group(self, name: str) -> None:
         """Deletes a consumer group, with the messages that wait for it.
+
+        The bus cannot tell an agent that you have renamed, removed or moved to other queues from an
+        agent that is down, so delete its old groups yourself.
+
+        If you rename or remove only a listener, the new workers log a warning when the last old
+        worker has stopped, and deal with the old group:
+
+        - If exactly one new listener in the same module has the same patterns, it counts as
+          renamed. It gets the messages that only the old group had, possibly after newer ones, and
+          the old group is removed. For 30 days, it also gets the old group's dead letters that you
+          requeue. A rollback works in the same way.
+        - In all other cases, and for listeners of events, the group keeps its messages for a
+          rollback, for up to a day. While their topic is full, the oldest become dead letters, so
+          that publishers can continue.
+
+        Nothing happens to a group that another agent shares, or while none of the agent's workers
+        runs. A subscription keeps the old group in use only if it also passes the group's patterns.
+
+        After a day, a supervisor removes the group of a listener that you have deleted from your
+        code, and a mailbox that exists only for sessions. The waiting messages become dead letters,
+        which you can requeue once the group exists again.
 
         Raises:
             NotFound: There is no such group (`group-not-found`).
@@ -652,6 +740,11 @@ class BusAPI(APIBase):
         """Returns the topics and mailboxes that are full, sorted by name.
 
         Each channel's `slowest_group` names the group that causes the backlog.
+
+        A channel counts as full from the moment it has no room until a fifth of its messages are
+        gone. The dashboard lists full topics under "Needs attention", and the alert is
+        `CoordqChannelFull`. `coordq doctor` and `coordq fleet check` warn of groups that have
+        messages and no consumer, and fail once a topic is full.
         """
         return operations.full_channels(self._engine)
 

@@ -558,7 +558,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
         session's `retention` lasts. The task's wait opens the session again, and each speaker reads
         on from the first turn that it has not handled. A durable speaker keeps its finished steps.
 
-        coordq does not trim or summarize a conversation. In a long chat with a user, run one task
+        A conversation is never trimmed or summarized. In a long chat with a user, run one task
         for each message, and keep the history in your database.
 
         Args:

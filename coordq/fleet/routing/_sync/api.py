@@ -30,6 +30,9 @@ class RoutingAPI(APIBase):
     Agents are matched by their interests, capabilities and persona domain. An offline agent is
     matched only while it has a stand-in. The index is kept in memory, and lags behind the registry
     by at most a second.
+
+    Each agent is a *route*. Its *phrases* are the sentences of its `interests`, its capabilities,
+    and the `domain` of its persona. There can be 10,000 routes with 200 phrases each.
     """
 
     def __init__(self, engine: Engine, directory: Directory) -> None:
@@ -45,6 +48,12 @@ class RoutingAPI(APIBase):
         """Changes how this client routes texts, and clears the cache.
 
         An option that you leave out stays as it is, and None restores an option's default.
+
+        To add routes that are not agents, such as topics, pass `routes={"orders.refund": ["I want
+        my money back"]}`.
+
+        If a model cannot be loaded, no other embedder is used in its place. For languages other
+        than English, try `sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2`.
 
         Args:
             **options: Options of `coordq.SemanticRouter`: `routes`, `embedder`, `threshold` and
@@ -64,6 +73,14 @@ class RoutingAPI(APIBase):
         self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
         """Finds the best route for a text (`.route`), or the best `top` routes (`.routes`).
+
+        A negated request such as "Do not refund my order" goes to the fallback. This works only in
+        English, and misses what is merely implied.
+
+        Each client caches its last 1,024 decisions, until a route changes. A similar text reuses a
+        decision only if the decision was clear-cut, and if both texts have the same numbers, IDs
+        and negations. Every twentieth reuse is compared with a new decision, and `cache_stats`
+        reports how many of those were wrong. `RouteCacheOptions` changes this.
 
         Args:
             among: The names of the routes to consider, such as agents from `client.agents.find`.
@@ -122,6 +139,17 @@ class RoutingAPI(APIBase):
         Reuse the balancer, because it chooses agents based on its earlier calls. The filters work
         as in `client.agents.find`. The balancer never picks an agent whose breaker, `agent:<name>`,
         is open.
+
+        The kinds pick an agent like this:
+
+        - "round-robin": each agent in turn, according to its `weight`.
+        - "least-connections": the agent with the fewest calls in progress.
+        - "response-time": the agent that should answer first, judged by the last minute.
+        - "two-choices": the better of two random agents.
+
+        An exception in the `with` block of `next_agent` halves that agent's share, down to a tenth,
+        and each success restores a tenth. A new agent starts with a tenth of its share, and has all
+        of it after ten seconds.
 
         Args:
             kind: "round-robin", "least-connections", "response-time" or "two-choices". Defaults to

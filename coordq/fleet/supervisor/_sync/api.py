@@ -65,6 +65,38 @@ class FleetAPI(APIBase):
         """Returns the periods in which Redis lost or may have lost writes, newest first.
 
         A report is kept for seven days, and each shard keeps at most 50.
+
+        Each shard has one report for a loss, however many processes notice it. A loss is also
+        reported in these places:
+
+        - In the log of one worker or supervisor, and of a client that noticed it first.
+        - As the event `data-loss` or `possible-data-loss`.
+        - For an hour, by the alert CoordqDataLoss or CoordqPossibleDataLoss.
+        - For a day, on the dashboard's overview. A certain loss fails `coordq doctor --strict` for
+          as long.
+        - For seven days, in the metrics and as a note of `coordq doctor`. TaskNotFound and
+          FlowNotFound then name the period, in their message and as `data_loss`, if the ID is from
+          that time.
+
+        A lost enqueue frees its task ID and unique key. A lost outcome, step, acknowledgement or
+        scheduled run happens again. A running plan restarts the items whose tasks were lost. An
+        item's task keeps its `ctx.idempotency_key`, unless the item itself was lost and is added
+        again.
+
+        Calls that are waiting behave like this after a loss:
+
+        - A wait for a lost task or flow raises TaskNotFound or FlowNotFound. So does a wait for a
+          flow whose start was lost, or for one of its tasks, once the flow is ten seconds old.
+        - Streamed output yields drops for the task's chunks, and reads them again. A reader that
+          began at a cursor raises `output-lost`.
+        - The turns of a session continue after the last turn that is still stored, so a number can
+          occur twice.
+        - If a consumer group was lost, a listener or an unnamed subscription joins again. A named
+          subscription raises `group-not-found`.
+        - A wait for the answer to a lost question raises WaitTimeout after its timeout.
+        - A wait for a task on another shard asks that shard again every 30 seconds.
+        - Events continue by time. If the new server's clock is behind, events are skipped until
+          that clock has caught up.
         """
         losses: list[DataLoss] = []
         for shard in range(self._engine.shards):

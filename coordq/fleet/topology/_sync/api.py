@@ -59,6 +59,30 @@ class TopologyAPI(APIBase):
     ) -> TopologyVersion:
         """Sets the topology. Other processes see the change within a second.
 
+        Without options, the members are arranged in the order in which you list them. In a tree,
+        the first member is the root, and each manager gets four agents (`fanout`). Groups have
+        eight members (`group_size`), of which the first is the leader. You can also arrange them
+        yourself:
+
+            client.topology.set("star", ["critic", "planner"], hub="planner")
+            client.topology.set("tree", reports=[("editor", "chief"), ("writer", "editor")])
+            client.topology.set("groups", groups=[["editor", "writer"], ["tester", "critic"]])
+            client.topology.set("graph", links=[("writer", "critic")], one_way=True)
+
+        A topology can have 5,000 members, and a graph 20,000 links. It is rejected if, for example,
+        an agent has no link or two managers, or if parts cannot reach each other. Messages in
+        flight are still delivered, unless you pass `in_flight="return"`.
+
+        With "auto", a star of up to 8 agents becomes a tree, and a tree of up to 40 becomes groups.
+        They change back below 6 and 30 agents. Once more than half of the slots are in use, the
+        fleet counts as larger than it is, up to twice its size. To change the limits, pass them as
+        in `adapt={"star_max": 12, "tree_max": 50, "settle_s": 300}`.
+
+        The kind changes only after the fleet has been beyond a limit for a minute (`settle_s`), and
+        an agent that goes offline stays a member for as long. A new agent becomes a member within
+        seconds. Setting any other kind ends the adaptation. While no supervisor leads, the topology
+        stays as it is.
+
         Args:
             kind: Mesh, star, ring, tree, groups or graph; auto for a topology that the leading
                 supervisor adapts to size and load; or a complete coordq.Topology.

@@ -151,6 +151,8 @@ class FlowsAPI(APIBase):
     ) -> FlowHandle:
         """Submits and starts a flow. Either all of its tasks are submitted, or none.
 
+        To prevent a duplicate flow, you can also start it in a step of a task with a unique key.
+
         Args:
             flow: A coordq.Flow, which starts a new flow on each call, or a compiled flow, for which
                 the call is idempotent.
@@ -224,7 +226,10 @@ class FlowsAPI(APIBase):
         return results
 
     def get(self, flow_id: Id, *, nodes: bool = True) -> FlowView:
-        """Returns a flow's current state, with its nodes if `nodes` is set. Raises FlowNotFound."""
+        """Returns a flow's current state, with its nodes if `nodes` is set. Raises FlowNotFound.
+
+        Its `fraction` says how much of the flow is done, and its `cause` why it has failed.
+        """
         return get_flow_view(self._engine, check_id(flow_id), nodes=nodes)
 
     def list(self, *, state: str = "", name: str = "", limit: int = 100) -> builtins.list[FlowView]:
@@ -256,6 +261,10 @@ class FlowsAPI(APIBase):
 
     def progress(self, flow_id: Id) -> FlowProgress:
         """Returns the progress of a flow's running tasks, and an estimate of the time left.
+
+        The estimate uses the time that earlier tasks of the same name took, or else a node's
+        `estimate`. It assumes that workers are free, so a busy fleet takes longer. To compare the
+        expected end with a date, use the milestones of a plan.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
@@ -368,6 +377,10 @@ class FlowsAPI(APIBase):
 
     def retry(self, flow_id: Id) -> FlowView:
         """Retries the tasks that failed, were cancelled or never ran, and keeps all results.
+
+        It also continues a flow that was cancelled. To repeat only one of several failed nodes,
+        retry that node's task, and the flow continues with the nodes after it. A node that never
+        started can only be retried with its flow, so that it waits for its parents again.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.

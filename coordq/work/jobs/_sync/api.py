@@ -42,7 +42,11 @@ if TYPE_CHECKING:
 
 
 class Job:
-    """A first task and all that it causes. Get it from `client.jobs.get` or `ctx.job`."""
+    """A first task and all that it causes. Get it from `client.jobs.get` or `ctx.job`.
+
+    The job's ID is that of its first task, or that of the flow if a flow began it. It is also the
+    default `correlation_id` of the job's messages. The HTTP API shows jobs too.
+    """
 
     def __init__(self, client: Client, job_id: str) -> None:
         self._client = client
@@ -65,8 +69,12 @@ class Job:
     def cancel(self, reason: str = "cancelled by request") -> None:
         """Stops all tasks and messages of the job, and any that it causes from now on.
 
-        Clean-up steps still run, and so do the tasks that they start. Retrying one of the job's
-        tasks lifts the cancellation.
+        Clean-up steps still run, and so do the tasks and messages that they cause. Retrying one of
+        the job's tasks lifts the cancellation.
+
+        The job stays cancelled for a week. A consumer from `client.bus.subscribe` still gets the
+        job's messages. To stop only one task with its children, questions and sessions, cancel that
+        task.
         """
         engine = self._engine
         engine.run(calls.cancel_job(self.id, check_is_text("reason", reason)))
@@ -78,7 +86,8 @@ class Job:
     def cost(self, *, by: Sequence[CostField] = ()) -> Bill:
         """Returns what the job's tasks and listeners have spent so far, in all their attempts.
 
-        The bill outlives their results, for as long as the history reaches.
+        The bill outlives their results, for as long as the history reaches. Like the history, the
+        oldest bills are deleted when Redis is nearly full.
 
         Args:
             by: How to group the cost: any of "agent", "task", "model" and "tenant".
@@ -92,6 +101,25 @@ class Job:
 
         The last item is an "end" with the state of the first task or flow. It comes when all tasks
         have ended and all messages are handled. A message delays it by 10 minutes at most.
+
+        Only the latest 100 messages on each shard delay the end, so a message that nobody reads
+        cannot keep the stream open. Give a listener that may take longer than 10 minutes
+        `durable=True`.
+
+        Every reader gets the same order, and the cursor stays short however many tasks the job has.
+        Items of different shards are ordered by the clocks of their Redis servers. If these differ
+        by more than a network round trip, an effect can appear before its cause. A message to a
+        topic without subscribers is not in the stream.
+
+        A job keeps a copy of the latest 32 MiB of its items on each shard, whatever the
+        `result_ttl` of its tasks. The copy is deleted when the first task has expired and the job
+        has been quiet for a day, or in any case after 30 quiet days. That day shrinks to ten
+        minutes on a shard whose jobs store more than 128 MiB a day, and a nearly full Redis deletes
+        copies at once.
+
+        The first task's own chunks are not copied, so its `result_ttl` must cover the time for
+        which you want to read the stream. A reader also gets `output-lost` if a failover loses
+        other items than those of the first task.
 
         Args:
             after: The `cursor` of the last item already received. By default, reading starts at the
@@ -115,6 +143,9 @@ class Job:
 
         This scans the whole namespace. If it is interrupted, get the job by `job.id` and repeat it.
         Memories that the job has added stay, since they belong to its tenant.
+
+        The tenant's sums for a period stay too, and so does the work of detached children and
+        listeners, which are jobs of their own.
 
         Args:
             timeout: How long to wait for clean-up steps and running handlers, in seconds. After
@@ -177,6 +208,8 @@ class JobsAPI(APIBase):
 
         Spending is summed for each hour, and an hour counts if it begins in the period. The sums
         are kept for 62 days, or for the history's `max_age` if that is longer.
+
+        The sums have a size limit too, so `since_ms` of the bill says from when they are complete.
 
         Args:
             tenant: Count only this tenant. By default, all work counts.

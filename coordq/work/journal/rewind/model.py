@@ -78,7 +78,7 @@ class RewindPreview(JSONFields):
 
     A failure that only made others fail does not count. A failed flow continues when you rewind its
     node. If a parent failed because of its child, rewind the child, and then retry the parent.
-    coordq cannot know whether a client, or a task that has since been deleted, has used the result.
+    It is unknown whether a client, or a task that has since been deleted, has used the result.
     """
 
     id: str

@@ -44,6 +44,60 @@ class LimitsAPI(APIBase):
     `openai` or `queue`, applies to each key separately. Steps count against the limits that they
     name in `ctx.step.options(limits=...)`, just as tasks do. A task or step that names a limit
     which was never set waits until it is set.
+
+    `coordq why` and `coordq doctor` report such a limit. An `InlineRunner`, a `FakeContext` and a
+    rehearsal need no limits to be set.
+
+    A task starts only when all of its limits have room, and acquires all of them in one atomic
+    step. While it waits, it keeps the state `ready`, and does not hold up the tasks behind it that
+    have other limits. `coordq queue limit list` shows how many tasks wait for each limit or key.
+
+    **Conflicts.** `on_conflict` applies only among the tasks of one tenant, so a task waits if
+    other tenants hold the permits. A held task and a cancelled task that has to clean up always
+    wait for a permit. Except with "cancel-oldest", so does a task that continues from stored steps,
+    a wait or a checkpoint. So an outdated task may clean up after its successor has run, and should
+    undo only its own work.
+
+    **Ordered keys.** A task keeps its place while it waits for a delay, a retry, another limit or a
+    paused queue, while it is suspended, and when it runs again after a crash or
+    `ctx.continue_as_new`. The next task starts when it has succeeded or become a dead letter, or
+    when it has stopped after a cancel or a purge. Cancel the first task to let the others continue,
+    or use `coordq retry` to skip its backoff. A dead letter that you retry or rewind goes behind
+    the waiting tasks, and dead letters that you requeue together keep their order.
+
+    Queues, priorities and tenants do not change the order within a key. A batch gets at most one
+    task of each key. `expires` and `total_timeout` keep running while a task waits for its key, and
+    it counts towards the `max_backlog` of its queue.
+
+    If two calls overlap, either may reach Redis first. When one task must come after another,
+    enqueue it after the first call has returned, or pass both to one `enqueue_many`, which keeps
+    their order even while it waits for room in a full queue.
+
+    These tasks cannot be ordered, and raise InvalidInput (`cannot-order`):
+
+    - A task with two ordered keys. It may have other limits in addition to one ordered key.
+    - A task of a flow, or one with `depends_on`. Instead, let a task of the flow spawn it with
+      `detached=True`. If the key is not known until another task of the flow has run, the flow is
+      accepted, and fails at that point.
+    - On several shards, a task with a `unique` key or with an `id` of a shard other than 0, and the
+      task of a schedule, a plan or an A2A message. All ordered tasks live on shard 0.
+
+    A task may enqueue or spawn another task with its own key, but becomes a dead letter with the
+    reason `dependency-cycle` if it waits for it. coordq also finds such a cycle through other keys
+    or up to 100 other tasks, but not through flows, signals or other shards. `coordq why` and
+    `coordq fleet check` report a deadlock even if it leads through other shards, or through a
+    handler that blocks.
+
+    A task that you enqueue by name before a worker has declared it gets its place afterwards, by
+    its creation time. If it cannot be ordered, it becomes a dead letter with the reason
+    `cannot-order`. On several shards, that also happens if no limit was ordered yet when it was
+    enqueued. If its key comes from its arguments, it gets its place only when a worker first picks
+    it up. Later tasks can then overtake it, and the client logs a warning. To avoid all this, start
+    a worker first, or pass `limits` in the call.
+
+    A handler that has lost its lease, as in a frozen process, may still be running when the next
+    task starts. Check `ctx.fence` where that would do harm. If a failover loses the end of a task,
+    that task runs again, followed by the tasks behind it.
     """
 
     def set(self, name: str, /, **options: Any) -> LimitView:
@@ -52,6 +106,11 @@ class LimitsAPI(APIBase):
         Omitted settings keep their values, and None removes a setting. A limit with a key, such as
         `api:acme`, overrides the general limit `api` for that key. A warning is logged if the new
         limit omits a setting of the general limit.
+
+        You can make a limit ordered while it has tasks, and the order holds once the call has
+        returned. If you delete the limit or set `ordered=False`, the waiting tasks start as the new
+        settings allow. A limit for one key needs its own `ordered=True`. An ordered limit may also
+        have a `rate` and a `quota`. The limits `queue`, `task` and `tenant` cannot be ordered.
 
         Keyword Args:
             rate (str | tuple): How many tasks may start, such as "100/min" or (100, 60).

@@ -40,7 +40,41 @@ SHOWN_MAX: Final = 10_000
 
 
 class SchedulesAPI(APIBase):
-    """The schedules of a namespace. Workers or the leading supervisor enqueue their tasks."""
+    """The schedules of a namespace. Workers or the leading supervisor enqueue their tasks.
+
+    The leading supervisor does so even while no worker is running. When the process that fires
+    schedules stops, another one takes over after a few seconds, and a schedule with a shorter
+    interval misses runs. A worker with `--burst` enqueues only the runs that are due when it
+    starts, and the workers of tests fire no schedules.
+
+    To run a flow on a schedule, let the task call `ctx.client.flows.run` in a step.
+
+    **Cron expressions** have five fields, or are a name such as `@daily`. `0 9 L * *` is the last
+    day of the month, and `0 9 * * mon#1` the first Monday. A step starts again in each hour, so
+    `*/45` means the minutes 0 and 45. For a run every 45 or 90 minutes, use an interval, which
+    restarts do not shift.
+
+    If daylight saving time skips 02:30, a task for that time runs at 03:00. If 02:30 occurs twice,
+    it runs the first time. An expression whose minute or hour begins with `*` follows the clock
+    instead, so `*/15 * * * *` keeps its 15 minutes through the change. If the clock of Redis steps
+    back by five minutes or more, such an expression fires again in the repeated minutes.
+
+    **Changes** keep a schedule's past runs, its pause and the runs that are due. A new interval
+    counts from the change. Deleting or renaming a schedule skips the runs that were already due.
+
+    **Schedules in a decorator** follow the workers that are running:
+
+    - A schedule exists as long as any running worker declares it, and is deleted a few seconds
+      after the last one has been replaced. A worker that was killed counts as running for up to 30
+      seconds.
+    - The declaration of the worker that started last applies. So a rollback works like a deploy,
+      and an old pod that restarts during a rollout overrides the schedule only until it stops. A
+      large fleet can then take half a minute to switch to the next declaration.
+    - While no worker with a schedule's code is running, the schedule is neither changed nor
+      deleted.
+    - A schedule that was deleted while it was paused, and is declared again within a week, comes
+      back paused.
+    """
 
     def __init__(self, engine: Engine, tasks: TasksAPI) -> None:
         super().__init__(engine)
@@ -80,7 +114,8 @@ class SchedulesAPI(APIBase):
             overlap (str): What to do if the previous task has not ended: skip, queue or
                 cancel-oldest. Required for a task that declares `unique`, which schedules ignore.
             missed (str): How many of the runs that were missed during downtime to catch up on: skip
-                (none), one or all. With all, they run one after the other, unless overlap is queue.
+                (none), one or all. With all, they run oldest first, and one after the other unless
+                overlap is queue.
             start (datetime): When the schedule begins.
             end (datetime): When the schedule ends.
             jitter (Duration): The longest random delay that is added to each run.

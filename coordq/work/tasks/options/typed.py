@@ -37,60 +37,227 @@ class CommonOptionsDict(TypedDict, total=False):
     """The queue in which the task waits.
 
     By default, a worker serves all queues that its tasks declare.
+
+    To change the queue or the priority of a waiting task, cancel it and enqueue a new one.
     """
     priority: Priority | None
-    """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves."""
+    """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves.
+
+    A `high` task is treated as if it had already waited for ten minutes, and a `critical` one for
+    an hour. A `low` task yields to `normal` ones that arrive in the next ten minutes. A priority
+    applies only within its queue.
+    """
     delay: Duration | None
-    """How long to wait before the task may start."""
+    """How long to wait before the task may start.
+
+    Until then the task is `scheduled`, and `coordq list --state scheduled` shows what is due next.
+    It takes memory in Redis, and counts towards the `max_backlog` of its queue. If that queue has a
+    limit, give tasks that you schedule far ahead a queue of their own.
+    """
     max_attempts: int | None
-    """How many times the task is tried, including the first attempt. Defaults to 9."""
+    """How many times the task is tried, including the first attempt. Defaults to 9.
+
+    In a handler, `ctx.attempt == ctx.max_attempts` means that this is the last attempt.
+    """
     backoff: Backoff | None
     """The delays between attempts. By default, they start at about one second and double."""
     timeout: Duration | None
-    """How long one attempt may run. With 0, there is no limit."""
+    """How long one attempt may run. With 0, there is no limit.
+
+    The time starts again after each durable wait, such as `ctx.wait_for`. It does not include the
+    time in which a run waits for Redis, or in which a `def` task outside a batch waits for one of
+    the worker's `--threads`. It is also extended while a replay only waits for a parallel call that
+    new code may have removed, so that the task is held and does not fail.
+
+    **Stuck threads.** If a sync handler is still running three seconds after a timeout or a
+    cancellation, the worker replaces its child process. A new child takes over the free slots, and
+    the other tasks and listeners of the old child get up to an hour to finish. `coordq why` names
+    them when you ask about the stuck task. The worker then raises `asyncio.CancelledError` in the
+    thread, gives `finally` blocks two seconds, and ends the process with its subprocesses. A thread
+    that stays blocked in C code never gets the exception.
+
+    The same applies to sync steps, listeners and dependencies, and to `asyncio.to_thread`,
+    `run_in_executor`, `sync_to_async` and `anyio.to_thread.run_sync`. The worker does not know
+    about other threads, such as a `threading.Thread`. A worker in your tests cannot replace its
+    process, so it only keeps the slot and logs a warning.
+
+    In three cases the process ends before its other tasks have finished. Those tasks go back to
+    their queues and lose no attempt, and their history names the stuck task:
+
+    - One of them waits for the stuck task, directly or through other tasks: for its result, its
+      answer, one of its limits, or the worker's last slot. A task that only waits for a thread is
+      moved to the new child instead. The worker cannot see a wait for a lock or a loop that polls,
+      so give such a task a timeout, or cancel it.
+    - They have not finished after an hour.
+    - The worker already has four such processes, or as many as `--processes` if that is more. The
+      earlier processes stay, so leave room in memory for them.
+
+    **Stuck async handlers.** A handler that catches `asyncio.CancelledError` and continues is
+    cancelled again after 10 seconds, and its process is replaced after 20 seconds. The time for
+    clean-up steps never counts. If a handler blocks the event loop or holds the GIL, the worker
+    kills its process two seconds after the timeout, and the other tasks start again. A task that
+    did not run alone gets one more run if its first such timeout would make it a dead letter.
+
+    **Subprocesses.** The programs of an attempt, and their descendants, are ended when a timeout, a
+    cancellation or a shutdown interrupts it. They are also ended if it fails with a timeout of
+    `asyncio.timeout`, `asyncio.wait_for` or `subprocess`. A step's timeout does the same for that
+    step. The task keeps its limits until the programs have exited.
+
+    An async handler first runs its `finally` blocks, where it can close a program in its own way. A
+    sync handler has one second for that, after which `subprocess.run`, `wait` and `communicate`
+    raise `asyncio.CancelledError`. If cleaning up needs a program that takes longer, run it in a
+    clean-up step.
+
+    These programs end only with the worker's child process:
+
+    - Those of an attempt that returns, waits, or raises any other error.
+    - Those whose stdin is still an open pipe, which the worker logs. Input from
+      `subprocess.run(input=...)` or `Popen.communicate` does not count.
+    - Those from `os.system` or a process pool.
+    - Those that are started at import, in a boot hook, or by a dependency with `scope="worker"`,
+      which is the best place for a shared program.
+
+    A program that the handler starts with `start_new_session=True` runs until you end it. If
+    another program has started it in a new session, it ends with that program. It keeps running if
+    that parent has exited first, as with a daemon or `subprocess.run(timeout=...)`, or if the
+    worker's child process crashes.
+
+    On Linux, the worker finds other programs whose parent has exited, as after
+    `sh -c "ffmpeg ... &"`, by the variable `_COORDQ_OWNER` in their environment. On macOS they end
+    with the child process.
+    """
     expires: Duration | None
-    """A task not started within this time becomes a dead letter. With 0, there is no limit."""
+    """A task not started within this time becomes a dead letter. With 0, there is no limit.
+
+    For a delayed task, the time counts from when it is due, whereas `total_timeout` counts from
+    when it is enqueued.
+    """
     total_timeout: Duration | None
     """The time from enqueueing to the end, including all attempts. With 0, there is no limit."""
     estimate: Duration | None
     """How long a run is expected to take. Forecasts of flows and plans use it until a task with
     this name has succeeded. It is not a time limit."""
     result_ttl: Duration | None
-    """How long the task is kept after it has succeeded or was cancelled. By default, a result is
-    kept for a day while Redis has room, and for at least ten minutes. A result of None and a
-    cancelled task get ten minutes. A task that has steps or was spawned always gets a day. The
-    minimum is five seconds."""
+    """How long the task is kept after it has succeeded or was cancelled.
+
+    The minimum is five seconds, so results cannot be turned off. A task stays longer while an
+    unfinished flow or parent needs it. After it has been deleted, the history still records how it
+    ended.
+
+    By default, a result is kept for a day while Redis has room, and for at least ten minutes. A
+    result of None and a cancelled task get ten minutes. A task that has steps or was spawned always
+    gets a day. The results of a flow are deleted with it, an hour after it has succeeded.
+
+    Without this option, each shard has room for 100 MiB of results with their arguments, or about
+    300,000 small ones, and all shards together use at most a tenth of `maxmemory`. Beyond that, or
+    when Redis is nearly full, the oldest results are deleted.
+
+    With this option, a result is kept whatever its size. However, a nearly full Redis expires
+    results of None early, so return a value if you need the task's record for the whole time. It
+    also deletes the journals and output of succeeded tasks.
+    """
     role: str | None
-    """Only agents with this role may run the task."""
+    """Only agents with this role may run the task.
+
+    Use a role when several agents have a task with the same name, and the caller chooses between
+    them. A task that requires no role or capability can run on any agent that defines it.
+
+    Only `assignee`, `role` and `capabilities` decide which agent may run a task. Its queue does
+    not, nor does the function through which you enqueue it. If several agents of a worker match,
+    tasks are spread evenly among them, and that worker gives each retry and replay of a task to the
+    same agent.
+    """
     capabilities: Names | None
-    """Only agents with all of these capabilities may run the task."""
+    """Only agents with all of these capabilities may run the task.
+
+    You choose the names, and coordq does not detect hardware. To run the same code on different
+    machines, let the agent read its capabilities from an environment variable.
+    `coordq agent list --capability gpu` shows the agents that have one.
+    """
     headers: Mapping[str, str] | None
     """Short strings that travel with the task, such as a request id."""
     limits: Names | None
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
     a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
-    may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`."""
+    may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`.
+
+    The fields of a key follow the rules of `unique`, and are filled when the task is enqueued. In a
+    flow, the argument may be the result of another task, and a worker then fills the key before the
+    task starts. A task keeps its keys when it continues with new arguments. Keys are shown by
+    `coordq why`, so they cannot name a secret.
+
+    For a task without a tenant, `{tenant}` is `-`. If the task has a parameter called `tenant`,
+    that parameter fills the field instead, and a call whose argument differs from the task's tenant
+    raises InvalidArguments.
+
+    The list in a call replaces the decorator's list, with a warning if it leaves out one of those
+    limits.
+    """
     cost: float | None
     """How many units the task is assumed to take from quotas.
 
     This estimate applies until the handler reports the real number with `ctx.spend`.
+
+    A task need not name the limits that its steps name. On a Redis Cluster it should not, because
+    tasks that name a limit are all stored on the first shard.
+
+    Name a daily or monthly quota with a `cost` if a task should start only when there is enough
+    left to finish it. The cost stays reserved, even during waits. The task's steps use it up before
+    they take more from the limit, and the rest is refunded at the end. A retry reserves what is
+    left.
+
+    Tokens per minute cannot be saved up. If a task has taken its `cost` from a quota for less than
+    a day, a step that names the same limit raises InvalidInput (`invalid-limit`).
     """
     tenant: str | None
     """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
-    handler spawns or enqueues inherits the handler's tenant."""
+    handler spawns or enqueues inherits the handler's tenant.
+
+    To prevent that, name another tenant, such as `system`. See `client.tenants` for the details.
+    """
     budget: float | None
     """The units that the task and all its descendants may report with `ctx.spend`. After that,
-    their steps and spawns raise BudgetExceeded. The budgets of its ancestors apply as well."""
+    their steps and spawns raise BudgetExceeded. The budgets of its ancestors apply as well.
+
+    The spending of the listeners of its messages counts too. In a flow, each task has its own
+    budget. A task that continues as new has one budget for all its rounds. See `Context.spend` for
+    the details.
+    """
 
 
 class DeclaredOptionsDict(CommonOptionsDict, total=False):
     """The options of `@agent.task`, which hold for all tasks of one name."""
 
     unique: str | None
-    """A deduplication key. Within a tenant, only one task can hold the key at a time.
+    """A deduplication key, which only one task of the same name and tenant can hold at a time.
 
-    The key is held until the task ends, or for `unique_for` if that is set. In a decorator, the key
-    may name parameters, as in `user:{user_id}`.
+    The key is held until the task ends, or for `unique_for` if that is set. It holds across
+    assignees, so put the agent's name into the key to ask several agents the same question.
+
+    In a decorator, the key may name parameters, as in `user:{user_id}`, and `{tenant}` is the
+    task's tenant. These fields are filled however the task is enqueued. A key that you give in a
+    call, in `options()` or on the command line is used as it is, even if it contains braces.
+
+    A field must name a parameter that holds a `str`, an `int` or a `UUID`, or an enum or `Literal`
+    of those. Anything else raises an error when the module is imported. If a call leaves the
+    argument out, the parameter's default is used. `None` cannot be part of a key. Numbers and UUIDs
+    give the same key however they are spelled, but your own validators do not change the key.
+
+    Put a separator between two fields, as in `{shop}:{order}`. Where a value contains that
+    separator, it is percent-encoded, so different arguments never share a key. For a literal brace,
+    write it twice.
+
+    A manual retry needs the key too. While another task holds it, `coordq retry` raises
+    DuplicateTask, and a requeue leaves the task among the dead letters. So a requeue runs only one
+    of several dead letters that have the same key.
+
+    Not every way of starting a task supports a key from the decorator:
+
+    - Flows, plans and `depends_on` reject such a task. To run it without the key, pass
+      `unique=None`.
+    - A schedule needs an explicit `overlap`, which then takes the place of the key.
+    - A2A accepts the task only in a namespace with one shard, and only if `on_duplicate` is
+      `return`, `reject` or `throttle`. It always rejects duplicates.
     """
     unique_for: Duration | None
     """How long the task holds its `unique` key after it is enqueued, whether or not it has ended.
@@ -105,10 +272,55 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     - `replace` gives the existing task the new arguments and options, if it has not started.
     - `debounce` is like `replace`, and restarts the `delay`. `unique_for` caps the total delay.
     - `keep-last` is like `replace`, but if the existing task is running, one new task waits for it.
+
+    With the last three values, the last call wins. The waiting task keeps its ID, and gets that
+    call's arguments and options, as well as all its attempts and its whole budget. If the call has
+    another `delay` or `at`, the task runs at the new time, which is a way to move a reminder.
+    Except with `debounce`, a call with the same `delay` as the last one leaves the time as it is.
+
+    A task that waits for a retry is replaced too, unless it has stored steps, children, waits or a
+    checkpoint. In that case it is treated as if it were running. A child task that another caller
+    replaces is no longer cancelled with its parent. After a later call, you cannot manually retry
+    an earlier task with the same key, so a requeue of all dead letters runs only the last call.
+
+    With `debounce`, `unique_for` defaults to ten times the delay. A call while the task runs
+    creates a second task, and the two can overlap. With `keep-last`, the new task starts only after
+    the running one has ended, including its retries and waits.
+
+    To replace a task that may already be running, cancel it, and enqueue the new one with
+    `keep-last`. A cancelled task holds its key until it has stopped, and meanwhile `return` and
+    `replace` raise DuplicateTask.
+
+    A task that enqueues its own next run needs `keep-last` too. Otherwise the call raises
+    DuplicateTask, and the task is not retried. If the key is there to keep the task from triggering
+    itself, as through a `post_save` signal, set `return` explicitly.
     """
     on_full: OnFull | None
     """What `enqueue` does if the queue has reached its `max_backlog`: `wait` for room, `reject`
-    with QueueFull, `shed` the least urgent task, or `force` the task in."""
+    with QueueFull, `shed` the least urgent task, or `force` the task in.
+
+    A task that was shed becomes a dead letter with the reason `shed`, which you can requeue. It is
+    taken from the tenant that has the most tasks.
+
+    A task that is larger than `max_bytes` can never fit, so `wait` raises QueueFull at once. A
+    schedule skips such a run, and `coordq schedule show` says why.
+
+    A full queue accepts a call that only returns or replaces the holder of its unique key. A
+    replacement needs room only for what it adds: one entry if it names another queue, and bytes if
+    its arguments are larger.
+
+    A flow is held back while one of the queues of its tasks is full, and so is a task with
+    `depends_on`. Give the option for the whole flow, as in
+    `client.flows.run(flow, on_full="reject")`. A task that declares `force` never holds back its
+    flow. With `depends_on`, `shed` behaves like `reject`. A flow needs room for all of its tasks
+    that start at once. If their number exceeds `max_backlog`, it is accepted when the backlog has
+    fallen to `resume_at`.
+
+    Automatic retries and tasks whose wait has ended always go back into the queue. So do the tasks
+    of a running flow, including those that you add to it or spawn within it. A manual retry needs
+    room again, so `coordq retry` and `coordq flow retry` raise QueueFull at once, and a requeue of
+    dead letters takes as many as fit.
+    """
     on_full_timeout: Duration | None
     """How long `on_full="wait"` waits before it raises QueueFull."""
     force: bool | None
@@ -133,13 +345,23 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
     assignee: str | None
     """The name of the only agent that may run the task: a worker's agent or an outside agent.
 
-    The task waits while that agent is absent. Child tasks do not inherit the assignee.
+    The task waits while that agent is absent, and `coordq why` and `coordq doctor` say so. Not even
+    a stand-in takes it. Child tasks do not inherit the assignee, but you can give one to
+    `ctx.spawn`, in flows and in schedules. To follow a recommendation, pass
+    `assignee=best.agent.name`.
+
+    You can use a new assignee or role for each task. A supervisor removes a name that was added
+    over an hour ago and has no ready task.
     """
     id: Id | None
     """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`. It acts as an idempotency key.
 
     Enqueueing the same id again has no effect, until a day after the task has expired. Reusing the
     id with another task name or other arguments raises InvalidInput (id-conflict).
+
+    Different options are ignored. An id is not remembered if the call was rejected, or if it
+    returned the task that already held the unique key. To run the same work again as soon as it has
+    ended, use `unique` instead.
     """
 
 

@@ -34,6 +34,9 @@ class ConsensusLog:
 
         A lost reply does not append twice. Concurrent calls of one client share one commit.
 
+        Writers compete for each append, so a few writers with large batches are faster than many
+        with single entries.
+
         Args:
             values: At most 1,000,000 bytes of JSON together.
             if_last_index: Raises Conflict unless the log ends at this index; 0 for an empty log.
@@ -95,6 +98,9 @@ class ConsensusLog:
 
     def trim(self, *, through: int) -> None:
         """Deletes the entries up to and including `through`, without renumbering. Safe to repeat.
+
+        Save a snapshot of your state first. A reader that still needs the trimmed entries gets
+        NotFound (`log-trimmed`), and has to start from the snapshot.
 
         Raises:
             InvalidOption: The index is after the end of the log.

@@ -1,8 +1,10 @@
 # Generated from ../rejection.py by scripts/generate: do not edit.
 """Ends the claim of an item with a rejection of an earlier item: `claim.finish(reject=...)`.
 
-The plan is edited before the claim ends. That edit also makes the plan ignore the claim's outcome,
-so later items cannot start if the caller dies between the two writes.
+A script cannot edit a CRDT, so a rejection is two writes. The plan is edited before the claim ends.
+That edit also makes the plan ignore the claim's outcome, so later items cannot start if the caller
+dies between the two writes. The cost is that a reviewer that loses its lease during the call can
+still send the work back.
 """
 
 # ruff: noqa: SLF001 - this module is a part of both the claim and the plan

@@ -24,8 +24,12 @@ from coordq.fleet.bus.dead_letters.calls import DeadMessage
 class BusDeadLettersAPI(APIBase):
     """Manages the messages that consumer groups have given up on.
 
-    A message that has failed stays until it is requeued or purged. Of the messages that were shed,
-    each shard keeps 10,000.
+    A message that has failed stays until it is requeued or purged. Once a shard has 10,000, new
+    ones keep only the end of their traceback.
+
+    A shard keeps only 10,000 dead letters of messages that were shed, or that a full topic has
+    dropped for a deleted listener. Beyond that, the topic or group with the most loses its oldest,
+    and a worker or supervisor logs how many.
     """
 
     def list(

@@ -69,7 +69,20 @@ _log = logging.getLogger("coordq")
 
 
 class Session(APIBase):
-    """A handle to a conversation, for one participant or for a read-only observer."""
+    """A handle to a conversation, for one participant or for a read-only observer.
+
+    Participants receive turns in their mailboxes, one at a time. In a listener, `ctx.session` is
+    the session of the current turn. `@agent.on()` without a `kind` runs for everything that others
+    `say` or `ask`.
+
+    Joining, leaving and the end are turns too, of the kinds `joined`, `left` and `closed`, and
+    count towards `max_turns`. A listener gets them only if it asks for that kind, as in
+    `@agent.on(kind="closed")`. A listener with `kind="your-turn"` gets a `left` notice as its turn
+    if the speaker before it has left.
+
+    A failover that loses writes can remove the last turns after a participant has acted on them.
+    Their numbers are then used again.
+    """
 
     _is_session = True
     """Lets `ctx.wait_for` tell this object from the handle of a task."""
@@ -104,6 +117,9 @@ class Session(APIBase):
         """Sends the next turn to all other participants, or to those in `to`.
 
         A retried handler adds no duplicate turns, provided that it sends the same content.
+
+        If its model gives a different answer the second time, that answer may become an extra turn.
+        A durable listener prevents that, because its model calls are steps.
 
         Args:
             expected_turn: If given, the turn is sent only if the session's latest turn has this
@@ -188,6 +204,8 @@ class Session(APIBase):
     ) -> Any:
         """Asks a participant, and returns the answer, waiting up to `timeout` seconds.
 
+        The call waits in memory. In a task that waits for something afterwards, put it into a step.
+
         Args:
             on_part: Is called with each part of an answer that is sent in parts.
 
@@ -271,7 +289,16 @@ class Session(APIBase):
     # -- Negotiating with offers -------------------------------------------------------------------
 
     def offer(self, terms: Any, /, *, to: str | Sequence[str] | None = None) -> SentTurn:
-        """Makes an offer of any JSON terms. Other participants refer to it by its turn number."""
+        """Makes an offer of any JSON terms. Other participants refer to it by its turn number.
+
+        Others answer with `accept`, `decline` or `counter_offer`. A second answer to the same offer
+        raises Conflict.
+
+            offer = session.offer({"price": 900}, to=["buyer"])
+            buyer = client.sessions.get(session.id, agent="buyer")
+            counter = buyer.counter_offer(offer.turn, {"price": 750})
+            session.accept(counter.turn)
+        """
         return self.say(terms, to=to, kind="offer")
 
     def counter_offer(self, offer: int, terms: Any, /) -> SentTurn:
@@ -358,6 +385,8 @@ class Session(APIBase):
     def invite(self, name: str, /, *, role: str = "") -> int:
         """Invites an agent with a message of kind `invite`. Returns the number of the last turn.
 
+        The agent takes part once it has called `client.sessions.get(id, agent=...).join()`.
+
         Raises:
             AgentNotFound: There is no such agent.
             NotFound: The session does not exist (`session-not-found`).
@@ -394,7 +423,14 @@ class Session(APIBase):
         )
 
     def close(self, reason: str = "closed") -> None:
-        """Closes the session. Existing turns are still delivered, and kept for its `retention`."""
+        """Closes the session. Existing turns are still delivered, and kept for its `retention`.
+
+        Speaking then raises Refused (`session-closed`), and so does an `ask` that is still waiting
+        for its answer. A listener, step or task that fails with this error is not retried.
+
+        The last turn is not delivered to a listener with `kind="your-turn"`. Another listener that
+        answers it with `say` fails.
+        """
         call = outgoing([reason], lambda _: (f"close of {self.id}", b"null"))
         if call is None or call.positions:
             self._engine.run(calls.close(self.id, reason))
@@ -432,6 +468,8 @@ class Session(APIBase):
         """Yields the turns after number `after`, then new turns until the session closes.
 
         It also waits through an outage of Redis, and logs one warning about it.
+
+        The last turn that it yields has the kind `closed`.
 
         Raises:
             RedisUnreachable: Redis does not answer the first read.
@@ -513,6 +551,14 @@ class SessionsAPI(APIBase):
         """Opens a session about a subject.
 
         A replay of a task gets the same session again. Cancelling that task or its job closes it.
+
+        Such a cancel also stops the speakers, and withdraws the turns that they have not received.
+        After a failure or a cancel, `coordq retry` continues the conversation, as long as the
+        session's `retention` lasts. The task's wait opens the session again, and each speaker reads
+        on from the first turn that it has not handled. A durable speaker keeps its finished steps.
+
+        A conversation is never trimmed or summarized. In a long chat with a user, run one task
+        for each message, and keep the history in your database.
 
         Args:
             about: The subject, as any JSON value.

@@ -64,7 +64,7 @@ def status_command(cli: GlobalOptions, *, timeout: float) -> None:
 
     ### Versions of etcd
 
-    coordq rejects versions of etcd before 3.4, and also 3.5.0 to 3.5.2, which can lose committed
+    The store rejects versions of etcd before 3.4, and also 3.5.0 to 3.5.2, which can lose committed
     writes. Versions before 3.4.42, 3.5.28 and 3.6.9 can serve stale reads after a member was
     paused, although coordq works around this. Without pre-vote, a member that returns from a
     partition forces an election.

@@ -35,6 +35,46 @@ class CatalogAPI(APIBase):
 
     A task stays in the catalog when its workers stop. Lookups by name are cached for up to two
     seconds.
+
+    The options of a decorator apply to every call by name, including spawns, flows, schedules,
+    plans, MCP, A2A and the HTTP API. A task function always uses its own decorator. If several
+    agents have a task with the same name, the `assignee`, `role`, `capabilities` or `queue` of the
+    call selects among them.
+
+    Everybody who may use a task sees its docstring and the defaults of its parameters, except those
+    of secret arguments and URLs with a password. Agents that run outside a worker do not claim
+    tasks that are in the catalog, unless you name them in `coordq task claim` or
+    `coordq mcp --allow-claim`.
+
+    **Unknown names.** The servers reject a name that no agent has declared. The command line only
+    warns, and `client.tasks.enqueue` logs a warning if the name looks like a misspelling.
+    `coordq doctor` finds the tasks that no worker knows.
+
+    When a worker declares such a task, it gets its queue, limits, budget and other options before
+    it starts. Waiting tasks keep their order, and move even if the new queue is full. A declared
+    `expires` or `total_timeout` counts from that moment.
+
+    For a declared `unique` or `delay`, the task counts as enqueued when a worker first picks it up.
+    If another task holds its key then, it is cancelled with the reason `duplicate`. If
+    `on_duplicate` lets the last call win, the earlier task is cancelled.
+
+    A unique key cannot be applied afterwards in a namespace with several shards, in a flow, or if
+    the call and the decorator each supply a part of it, such as the key and its tenant. Such a task
+    becomes a dead letter with the reason `declared-too-late`. Enqueue it again, or requeue it to
+    run it as it is. `client.limits` says what happens to an ordered key.
+
+    **Deploys.** The options of the most recently started version apply, for as long as one of its
+    workers is running. Tasks that were already enqueued keep their options. A task that you delete
+    from a module disappears shortly after the last old worker has stopped. If you delete a whole
+    module or agent, remove its tasks with `coordq catalog delete NAME`.
+
+    For a group without workers, `coordq fleet up` and `coordq fleet restart` publish the tasks. If
+    Redis loses its data, restart such a group. Running workers publish their tasks again within a
+    minute.
+
+    Restart all groups that load the same module together. Otherwise, a worker that still runs the
+    old code removes the new tasks and schedules of a group without workers. A call by name then
+    waits in the default queue, and `coordq why` says that no worker knows the task.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -96,6 +136,9 @@ class CatalogAPI(APIBase):
         """Validates arguments against a task's type hints. Unknown tasks accept any arguments.
 
         Validators that are Python functions run only in the worker.
+
+        The command line and the servers make this check before they store a task, but
+        `client.tasks.enqueue` does not.
 
         Args:
             name: The task's name.

@@ -34,7 +34,15 @@ _log = logging.getLogger("coordq.tasks")
 
 
 class DeadLettersAPI(APIBase):
-    """The dead letters of a namespace. They stay until they are purged."""
+    """The dead letters of a namespace. They stay until they are purged.
+
+    A dead letter keeps its arguments, steps and workspace. A shard keeps the traceback, log and
+    streamed output of 10,000 dead letters. Beyond that, the queue or tenant with the most loses
+    these details of its oldest ones. Tasks that expired or were shed before their first run are
+    counted separately, unless they belong to a flow. A shard keeps 10,000 of them, and deletes the
+    rest in the same order. A worker or supervisor logs how many each queue or tenant has lost.
+    After a purge, only the summaries in the history stay.
+    """
 
     def list(
         self,

@@ -35,6 +35,9 @@ class QueuesAPI(APIBase):
     """The queues of a namespace. The first task or setting creates a queue.
 
     The supervisor removes any queue that has been empty and unused for a day.
+
+    A queue that has settings or dead letters is not removed. A removed queue is created again by
+    its next task.
     """
 
     def list(self) -> builtins.list[Queue]:
@@ -144,6 +147,11 @@ class QueuesAPI(APIBase):
         Their arguments are deleted, so they cannot be retried. While Redis is nearly full, the
         records of small tasks are deleted too. A task that starts meanwhile is interrupted.
 
+        The arguments are deleted at once, or after the tasks' `on_end` hooks, which take more
+        memory until workers have run them. Above 85 % of `maxmemory`, tasks with up to 2 KiB of
+        arguments are deleted altogether. A purged node of a flow keeps its arguments until Redis
+        needs the room, and the flow can be retried until then.
+
         Args:
             name: The queue.
             ids: Cancels these tasks instead, which an earlier `backlog_ids` has returned.
@@ -186,6 +194,10 @@ class QueuesAPI(APIBase):
 
         The setting is stored in Redis, and applies to all queues and processes of the namespace.
         The values of a dead letter that you purge, or of a flow that you delete, are not kept.
+
+        Those are deleted within minutes. coordq deletes only values that its own Redis has
+        recorded, so several fleets can share a store. If you empty Redis, delete the files
+        yourself.
 
         Args:
             retention: A duration that is longer than the age of your oldest backup. 0 turns

@@ -26,6 +26,45 @@ class TenantsAPI(APIBase):
 
     The supervisor removes any tenant that has no weight or backlog, and has started no task for 30
     days.
+
+    **Turns.** Tenants take turns among tasks with the same name and priority, and each tenant's
+    oldest task goes first. Different task names compete by age, and so do tasks without a tenant.
+    Only a task that starts uses up a turn, and an idle tenant cannot save up turns. Weights matter
+    only while several tenants have tasks waiting.
+
+    `coordq queue set NAME --in-order` ignores tenants in one queue, even for tasks that are already
+    waiting, and `--fair` reverses it. The limits of tenants apply either way.
+
+    A parent frees its permit of the limit `tenant` while it is in `ctx.wait_for`. Under that limit,
+    a blocking wait for a result raises an error, even inside `coordq.allow_blocking_waits()`.
+
+    **The current tenant.** The asyncio tasks of a handler have its tenant, and so do its calls in
+    `asyncio.to_thread` or a `ThreadPoolExecutor`. The programs that it starts with `subprocess` or
+    asyncio get it as `COORDQ_TENANT`. For a flow, `before_enqueue` runs when you submit it, so call
+    `client.flows.run` during the request whose tenant it should have.
+
+    In the following places, name the tenant with `tenant=` or `memory.using(tenant=...)`, or pass
+    `ctx.memory` along:
+
+    - In a batch with tasks of several tenants, and in a `threading.Thread` that a tenant's task has
+      started, including its pools. Enqueueing, publishing, the memory and `durable_models` raise
+      `unknown-tenant` there. Each task of a batch has its own memory, as in `ctx.tasks[0].memory`.
+    - In a forked process, and in an asyncio task that outlives its handler. The memory raises
+      `unknown-tenant` there, and tasks get the tenant of the handler that started them.
+    - In a program that other tasks may share, once its worker process has served a tenant. That is
+      a program with a pipe as its stdin, apart from `subprocess.run(input=...)`, and one from
+      `os.system` or from `multiprocessing` without a fork. Enqueueing, publishing and the memory
+      raise `unknown-tenant` there. If only one task uses the program, set `COORDQ_TENANT` in its
+      environment to `ctx.tenant or ""`.
+    - In the setup of a resource with `scope="worker"`, in a shared program that was started before
+      the first task of a tenant, and in the handler of a judge. These have no tenant, so what they
+      add to the memory is global.
+
+    **Listeners** get the tenant of the handler that sent the message, or the `tenant=` of
+    `publish`. It applies to their memory and to what they send, but they do not count against the
+    tenant's limits. A listener of an event such as `task.failed` has the tenant of that task, or of
+    a flow whose tasks all have one tenant. If the task has been deleted by then, its tenant is
+    `_unknown`.
     """
 
     def __init__(self, client: Any) -> None:
@@ -94,6 +133,18 @@ class TenantsAPI(APIBase):
 
         This scans the whole namespace, and can be repeated if it is interrupted. It does not keep
         the tenant from coming back, so stop enqueueing for the tenant first.
+
+        It deletes tasks and flows with all that they have stored, large values, history, messages,
+        sessions, plans and plan items, schedules, memories, weights and limits. Of the limits, it
+        deletes `tenant:NAME` and the keys that tasks declare with `{tenant}`. A plan is erased with
+        the tenant that has created or run it, so create shared plans outside handlers.
+
+        It needs the blob store and the cold store of your workers, and the Redis role `admin`. A
+        sync handler that still runs after the timeout can enqueue, publish and add memories, so
+        erase again once it has ended.
+
+        The report's `problems` say what is left and why. Its `out_of_reach` lists what you have to
+        handle yourself, such as backups, logs, and results that other tenants' tasks have read.
 
         Args:
             timeout: How long to wait for clean-up steps and running handlers, in seconds. After
