@@ -1,4 +1,4 @@
-"""The programs of docs/guides/web-frameworks.md run as they are written, on SQLite and on Postgres."""
+"""The outbox programs of the manual run as they are written, on SQLite and on Postgres."""
 
 from __future__ import annotations
 
