@@ -154,7 +154,7 @@ ENGINES: Final = {
         partial(redis_store, "everysec"),
         applications.COORDQ,
         COORDQ_WORKER,
-        "As on the embedded server, a loss of power can undo the steps of the last second or two.",
+        "A loss of power can undo the steps of the last second or two.",
     ),
     "temporal-local": DurableEngine(
         "Temporal, local activities",
