@@ -6,7 +6,6 @@ Nothing here reads Redis: `api.py` collects the facts and joins the sentences. F
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Final
@@ -18,6 +17,7 @@ from coordq.engine.codes import CRASHES, END_NOTICE, WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.journal.model import RETRYING, StepRecord
+from coordq.work.journal.timeline import list_steps
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
@@ -175,18 +175,19 @@ def explain_awaited_held_task(first: TaskDetails, amount: int) -> str:
 
 def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
     """Returns extra sentences about the task's steps that are being retried."""
-    retrying = [step for step in steps if step.status == RETRYING]
+    retrying = [row for row in list_steps(steps) if row.status == RETRYING]
     if not retrying:
         return ""
     task_error = task.error or {}
     text = ""
-    for step in retrying[:SHOWN_MAX]:
-        step_id = f"{step.key}#{step.occurrence}"
+    for row in retrying[:SHOWN_MAX]:
+        step, step_id = row.step, row.step_id
+        name = row.label if row.is_of_agent else step_name(step_id)
         limit = task_error.get("max_attempts") if task_error.get("step") == step_id else None
         attempt = f"{step.attempt} of {limit}" if limit else step.attempt
         error = step.errors[-1]
         cause = one_line(f"{error['type']}: {error['message']}")
-        text += f" Step {step_name(step_id)!r} is retrying: attempt {attempt} failed ({cause})."
+        text += f" Step {name!r} is retrying: attempt {attempt} failed ({cause})."
     return f"{text} `coordq show {task.id}` has all errors and their tracebacks."
 
 
@@ -306,9 +307,6 @@ def _how_to_retry(task: Task) -> str:
         return " Its arguments were deleted, so it cannot be retried."
     if task.superseded:
         return " A later call with its unique key has superseded it, so it cannot be retried."
-    if step := error.get("retry_from"):
-        command = f"coordq retry {task.id} --from {shlex.quote(str(step))}"
-        return f" A plain retry would replay the same response. Ask the model again: `{command}`."
     flow = task.spec.flow
     if task.ended_waiting:
         return f" It never started. If its flow has failed, run `coordq flow retry {flow}`."

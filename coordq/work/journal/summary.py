@@ -35,6 +35,11 @@ class StepSummary(JSONFields):
     is_error: bool = False
     """Whether `text` is a tool's error, which the model has received in place of a result."""
 
+    @property
+    def title(self) -> str:
+        """What lists call the step, such as `tool refund`. A record has no title."""
+        return "" if self.kind == "record" else f"{self.kind} {self.name}".strip()
+
 
 RECORD: Final = StepSummary("record")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from coordq.work.journal.model import FAILED, SUCCEEDED, StepRecord
@@ -24,6 +24,11 @@ class ListedStep(NamedTuple):
     retry_from: str
     """The ID of the step to rewind to. For a tool, that may be the record of its start."""
 
+    @property
+    def is_of_agent(self) -> bool:
+        """Whether an integration has generated the step's key, so that `label` replaces it."""
+        return self.step.summary is not None or not self.label.startswith(self.step.key)
+
 
 def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
     """Returns a row for each step, apart from records and from nodes that their calls name."""
@@ -42,8 +47,8 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
             if is_bookkeeping and status == SUCCEEDED and not step.changed_files:
                 records.add(step_id)
                 continue
-            if summary.kind != "record":
-                name = f"{summary.kind} {summary.name}".strip()
+            if summary.title:
+                name = summary.title
                 counts[name] += 1
                 number = counts[name]
         outer, separator, own_id = step_id.rpartition("/")
@@ -54,4 +59,14 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
         records = {one for one in records if step_id.startswith(one.replace(START, "", 1) + "/")}
         label = f"{name} #{number}" if number > 1 else name
         rows.append(ListedStep(label, step_id, step, status, retry_from))
-    return rows
+    titles = {row.step_id: row.label for row in rows if row.step.summary}
+    return [row if row.step.summary else _within_titles(row, titles) for row in rows]
+
+
+def _within_titles(row: ListedStep, titles: Mapping[str, str]) -> ListedStep:
+    """Names a tool's own step like `tool refund/charge`, since its key begins with the tool's."""
+    outer = row.label
+    while outer := outer.rpartition("/")[0]:
+        if outer in titles:
+            return row._replace(label=titles[outer] + row.label.removeprefix(outer))
+    return row

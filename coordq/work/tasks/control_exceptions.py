@@ -248,6 +248,8 @@ class StepRetry(Suspended):
         self.delay_s = delay_s
         self.attempt = attempt
         self.max_attempts = max_attempts
+        self.facts: dict[str, object] = {}
+        """The fields with which the stored error names the step."""
         self.has_paused_limit = False
         """Whether the step raised `RateLimited` and has its own limits.
 

@@ -214,7 +214,9 @@ def describe_failed_step(error: dict[str, Any]) -> str:
         return ""
 
     limit = f" of {error['max_attempts']}" if error.get("max_attempts") else ""
-    return f"step {step_name(str(error['step']))!r}, attempt {error.get('attempt', 1)}{limit}"
+    call = error.get("call")
+    step = f"a call of {call}" if call else f"step {step_name(str(error['step']))!r}"
+    return f"{step}, attempt {error.get('attempt', 1)}{limit}"
 
 
 def task_not_found(task_id: str) -> TaskNotFound:

@@ -76,7 +76,7 @@ def error_fields(error: BaseException) -> dict[str, Any]:
 
     These always include "type", "message" and "traceback". A CoordqError adds "code". If the
     exception came from a step, "step" and "attempt" are added, and the traceback is from that
-    attempt.
+    attempt. An agent's step also adds "call", such as `tool refund`.
     """
     reported = reported_error(error)
     code = str(reported.code) if isinstance(reported, CoordqError) else ""

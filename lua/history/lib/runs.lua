@@ -92,7 +92,7 @@ local function describe_error(stored_error)
     short_json(fields.type),
     short_json(fields.message),
     short_json(fields.reason),
-    short_json(fields.step)
+    short_json(fields.call or fields.step)
   )
   return last_description
 end

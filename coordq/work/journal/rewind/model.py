@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -162,12 +164,10 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
             choices = join_names([step.id for step in matches], NAMED_MAX)
             message = f"Task {task_id} has several steps {name!r}. Name one of them: {choices}."
             raise InvalidOption(message, option="from_step")
-    rows = list_agent_steps(journal)
-    for row in rows:
+    for row in list_agent_steps(journal):
         if row.label == name:
             return find_step(task_id, journal, row.retry_from)
-    names = [step_name(step.id) for step in steps if not step.summary]
-    names += [row.label for row in rows]
+    names = list(step_labels(journal).values())
     hint = did_you_mean(name, names) or "."
     known = f"Its steps are {join_names(names, NAMED_MAX)}" if names else "It has stored no steps"
     raise InvalidOption(f"Task {task_id} has no step {name!r}{hint} {known}.", option="from_step")
@@ -215,7 +215,21 @@ def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
     if not any(entry.summary for entry in entries):
         return []
     rows = list_steps([journal.step_record(entry) for entry in entries])
-    return [row for row in rows if row.step.summary]
+    return [row for row in rows if row.is_of_agent]
+
+
+def step_labels(journal: ParsedJournal) -> dict[str, str]:
+    """Returns the names that `--from` accepts and lists show, by step ID, without bookkeeping."""
+    labels = {row.step_id: row.label for row in list_agent_steps(journal)}
+    return {
+        step.id: labels.get(step.id) or step_name(step.id)
+        for step in journal.last_attempts()
+        if step.id in labels or not step.summary
+    }
+
+
+def _label(journal: ParsedJournal, step_id: str) -> str:
+    return step_labels(journal).get(step_id) or step_name(step_id)
 
 
 def _without_occurrences(step_id: str) -> str:
@@ -262,8 +276,8 @@ def rewind_advice(task: Task, journal: ParsedJournal) -> str:
     elif failure := _lasting_failure(task, journal):
         cause = f"Its handler has acted on {failure}, so a plain retry gets that error again."
     else:
-        return ""
-    steps = [step_name(step.id) for step in journal.last_attempts()]
+        return _advice_on_response(task, journal)
+    steps = list(step_labels(journal).values())
     if not steps:
         return f"{cause} Enqueue a new task instead."
     command = f"coordq retry {task.id} --from STEP"
@@ -275,6 +289,17 @@ def rewind_advice(task: Task, journal: ParsedJournal) -> str:
         f"{cause} Use `{command}`, with the first step whose work is "
         f"missing or was undone. Its steps are {join_names(steps, NAMED_MAX)}."
     )
+
+
+def _advice_on_response(task: Task, journal: ParsedJournal) -> str:
+    """Names the model call whose stored response has caused the task's error, if there is one."""
+    name = str((task.error or {}).get("retry_from", ""))
+    if not name or task.args_deleted or task.superseded:
+        return ""
+    with suppress(InvalidOption):
+        name = _label(journal, find_step(task.id, journal, name).id)
+    command = f"coordq retry {task.id} --from {shlex.quote(name)}"
+    return f"A plain retry would replay the same response. Ask the model again: `{command}`."
 
 
 def _has_handled_own_error(task: Task, journal: ParsedJournal) -> bool:
@@ -292,7 +317,7 @@ def _failures(journal: ParsedJournal) -> list[Entry]:
 def _describe_clean_up(task: Task, journal: ParsedJournal) -> str:
     for step in journal.last_attempts():
         if step.number > journal.stopped_at and step.status != SUCCEEDED and not step.parent:
-            name = step_name(step.id)
+            name = _label(journal, step.id)
             return f"Its clean-up step {name!r} has failed; see `coordq show {task.id}`."
     return "Its handler has started clean-up steps."
 
@@ -302,7 +327,7 @@ def _lasting_failure(task: Task, journal: ParsedJournal) -> str:
         return ""
     failed_step = str((task.error or {}).get("step", ""))
     if f"{STEP} {failed_step}" in journal.handled:
-        return f"the failure of step {step_name(failed_step)!r}"
+        return f"the failure of step {_label(journal, failed_step)!r}"
     failures = [entry for entry in _failures(journal) if not entry.parent]
     if any(entry.call not in journal.handled for entry in failures):
         return ""  # The handler did not handle this failure, so a plain retry may succeed.
@@ -311,5 +336,5 @@ def _lasting_failure(task: Task, journal: ParsedJournal) -> str:
     if not failures:
         return ""
     last = failures[-1]
-    name = str(read_wait_id(last.id)) if last.kind == WAIT else step_name(last.id)
+    name = str(read_wait_id(last.id)) if last.kind == WAIT else _label(journal, last.id)
     return f"the failure of {last.kind} {name!r}"

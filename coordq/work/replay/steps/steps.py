@@ -265,6 +265,13 @@ class StepCall(DurableCall):
         """
         return {}
 
+    def error_facts(self) -> dict[str, Any]:
+        """Returns the fields with which a stored error names this step."""
+        facts = {"step": self.id, "attempt": self.attempt}
+        # The ID of an agent's step is generated, and tells a reader nothing.
+        title = self.summary and self.summary.title
+        return facts | {"call": title} if title else facts
+
     def entry(self, status: str, body: bytes = b"null") -> Entry:
         """Returns a journal entry for the outcome of the current attempt."""
         entry = super().entry(status, body)
@@ -782,7 +789,7 @@ class Steps:
         with suppress(CoordqError):  # A failure here must not hide the step's own error.
             await run.spawns.replace_lost_children(inside=step)
         await run.output.withdraw(step.id)
-        body = dump_exception(error, step=step.id, attempt=step.attempt)
+        body = dump_exception(error, **step.error_facts())
         entry = step.entry(FAILED, body)
         await self._store(step, entry)
         return entry
@@ -806,6 +813,7 @@ class Steps:
     def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
         max_attempts = step.options.max_attempts
         retry = StepRetry(step.id, error, delay_s, attempt=step.attempt, max_attempts=max_attempts)
+        retry.facts = step.error_facts()
         retry.has_paused_limit = bool(step.options.limits) and isinstance(error, RateLimited)
         return retry
 

@@ -34,7 +34,7 @@ class AttemptFailure(JSONFields):
     deploy. Neither `interrupted` nor `crashed` uses up an attempt.
     """
     step: str
-    """The step that has failed, if any."""
+    """The step that has failed, if any. An agent's step is named like `tool refund`."""
 
     @property
     def is_restart(self) -> bool:

@@ -34,6 +34,7 @@ from coordq.work.journal.rewind.model import (
     list_agent_steps,
     name_wait,
     rewind_advice,
+    step_labels,
 )
 from coordq.work.tasks._sync.budgets import check_new_cap, set_budget
 from coordq.work.tasks.blobs._sync.api import read_records
@@ -87,10 +88,8 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     versions = {} if task.held else check_unused(client, details)
     open_waits = get_open_waits(engine, task_id)
     with reading_journal(task_id):
-        rows = list_agent_steps(journal)
-        names = {one.id: step_name(one.id) for one in journal.last_attempts() if not one.summary}
-        names |= {row.step_id: row.label for row in rows}
-        targets = {row.retry_from: row for row in rows}
+        names = step_labels(journal)
+        targets = {row.retry_from: row for row in list_agent_steps(journal)}
         # `step` may be only the record of a tool's start.
         chosen_id = targets[step.id].step_id if step.id in targets else step.id
         chosen = next(entry for entry in journal.last_attempts() if entry.id == chosen_id)

@@ -136,8 +136,7 @@ def of_step_retry(claim: ClaimLike, retry: StepRetry) -> TaskOutcome:
         return snoozed(claim, retry.delay_s, because=f"its step {retry.key!r} raised RateLimited")
     if isinstance(retry.error, Snooze | RateLimited):
         return _postponed(claim, retry.error, raised_by=f"its step {retry.key!r}")
-    facts = {"step": retry.key, "attempt": retry.attempt, "max_attempts": retry.max_attempts}
-    body = error_body(retry.error, "exception", **facts)
+    body = error_body(retry.error, "exception", **retry.facts, max_attempts=retry.max_attempts)
     return TaskOutcome("retry", claim.id, claim.fence, body, _ms(retry.delay_s), is_of_step=True)
 
 
