@@ -3,52 +3,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.engine.call import SMALL_PAGE
+from coordq.engine.call import PAGE, SMALL_PAGE
 from coordq.engine.codes import STATE
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.audit.calls import children_in, leading_ids
 from coordq.work.tasks.calls.queries import by_shard
 
+_WAITING: Final = STATE.WAITING.encode()
+
 
 def find_dependents(engine: Engine, ids: Sequence[str]) -> list[str]:
     """Returns the waiting tasks that depend on these tasks, directly or through each other."""
-    starts = set(ids)
     seen = set(ids)
     found: list[str] = []
-    level = list(ids)
+    level = _read_records(engine, ids)
     while level:
-        children: set[str] = set()
-        for page in by_shard(level, SMALL_PAGE):
-            shard = shard_of(page[0])
-            root = keys.root(engine.namespace, shard)
-            records = engine.execute(shard, "MGET", *(keys.task(root, one) for one in page))
-            edge_lists = []
-            for task_id, record in zip(page, records, strict=True):
-                if not record:
-                    continue
-                if task_id not in starts:
-                    if not record.startswith(STATE.WAITING.encode()):
-                        continue
-                    found.append(task_id)
-                children.update(children_in(record))
-                edge_lists.append(keys.children(root, task_id))
-            children |= _read_edge_lists(engine, shard, edge_lists)
-        level = sorted(children - seen)
+        children = _children_of(engine, level) - seen
         seen |= children
+        records = _read_records(engine, sorted(children))
+        level = {one: record for one, record in records.items() if record.startswith(_WAITING)}
+        found += level
     return found
 
 
-def _read_edge_lists(engine: Engine, shard: int, names: list[str]) -> set[str]:
-    """Returns the IDs in these lists. Most tasks have no such list, which one call can tell."""
-    ids: set[str] = set()
-    if names and engine.execute(shard, "EXISTS", *names):
-        for name in names:
-            start = 0
-            while edges := engine.execute(shard, "LRANGE", name, start, start + 999):
-                ids.update(leading_ids(edges))
-                start += len(edges)
+def _read_records(engine: Engine, ids: Sequence[str]) -> dict[str, bytes]:
+    """Returns the records that exist, by task ID."""
+    records: dict[str, bytes | None] = {}
+    for page in by_shard(ids, SMALL_PAGE):
+        shard = shard_of(page[0])
+        root = keys.root(engine.namespace, shard)
+        stored = engine.execute(shard, "MGET", *(keys.task(root, one) for one in page))
+        records.update(zip(page, stored, strict=True))
+    return {task_id: record for task_id, record in records.items() if record}
+
+
+def _children_of(engine: Engine, records: Mapping[str, bytes]) -> set[str]:
+    """Returns the tasks that these records and their lists of edges name."""
+    ids = {child for record in records.values() for child in children_in(record)}
+    for page in by_shard(list(records), SMALL_PAGE):
+        shard = shard_of(page[0])
+        names = [keys.children(keys.root(engine.namespace, shard), one) for one in page]
+        # Most tasks have no such list, which one call can tell.
+        for name in names if engine.execute(shard, "EXISTS", *names) else ():
+            ids.update(_read_edge_list(engine, shard, name))
     return ids
+
+
+def _read_edge_list(engine: Engine, shard: int, name: str) -> list[str]:
+    edges: list[bytes] = []
+    while page := engine.execute(shard, "LRANGE", name, len(edges), len(edges) + PAGE - 1):
+        edges += page
+    return list(leading_ids(edges))
