@@ -9,7 +9,6 @@ coordq/base/features.py. So far, plans are the only owner. An owner has these ho
   on_approval(task)                  the task has begun to wait for an approval
   on_blockers(task, member, blockers, are_new, kept_ms)
                                      the progress of the claim `member` has a JSON list of blockers
-  on_cost(task, cost)                a run that has ended has spent this many units
   on_end(task, state)                the task is about to get its final state
 
 on_put_back and on_end may change `task`, whose record is written afterwards.
@@ -18,7 +17,7 @@ The bus hears of the end of a durable listener's task, of a cancel that reaches 
 the timer DUE.SESSION.
 ]]
 --- @import end_delivery from bus/lib/await_task
---- @import add_item_cost from plan_tasks/lib/item_cost
+--- @import add_item_cost, add_run_cost from plan_tasks/lib/item_cost
 --- @import plan_tasks/lib/plan_hooks as plan_hooks
 --- @import cancel_session, check_timeout from sessions/lib/session
 
@@ -38,6 +37,11 @@ local function notify_owner(hook, task, ...)
   local is_of_plan = task.name == PLAN_TASK.DRIVER
     or string.find(task.options, ' [' .. OPTION.PLAN .. OPTION.PLAN_TASKS .. ']=')
   if is_of_plan then plan_hooks[hook](task, ...) end
+end
+
+-- Tells the owners of a task what its run has just added to the bills; see jobs/lib/bills.
+local function add_owner_cost(report, cost)
+  add_run_cost(report, cost)
 end
 
 local function notify_bus_of_end(task_id, delivery)
@@ -62,6 +66,7 @@ return {
   is_started_by_owner = is_started_by_owner,
   is_claimed_by_id = is_claimed_by_id,
   notify_owner = notify_owner,
+  add_owner_cost = add_owner_cost,
   notify_bus_of_end = notify_bus_of_end,
   close_cancelled_session = close_cancelled_session,
   check_session_timeout = check_session_timeout,

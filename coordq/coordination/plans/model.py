@@ -7,6 +7,7 @@ from typing import Any
 
 from coordq.base.json_fields import JSONFields
 from coordq.errors import NotFound
+from coordq.work.tasks.calls.budgets import Budget
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,3 +118,14 @@ def plan_not_found(name: str) -> NotFound:
         code="plan-not-found",
         name=name,
     )
+
+
+@dataclass(frozen=True, slots=True)
+class PlanSpending(JSONFields):
+    """What a plan has spent in all its runs and rounds."""
+
+    cost: float
+    agents: dict[str, float]
+    """The cost by agent. Empty if a release before 0.6.0 has run the items."""
+    budget: Budget | None
+    """The budget of the plan's last run."""

@@ -40,6 +40,8 @@ class RunSpending:
     tenant: str
     agent: str
     name: str
+    plan_tasks: tuple[str, ...] = ()
+    """The plan items for which the run works; see `TaskSpec.plan_tasks`."""
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     totals: ByModel = field(default_factory=dict)
     """It is replaced and never changed, so that other threads can read it."""
@@ -51,7 +53,7 @@ class RunSpending:
     @classmethod
     def of(cls, claim: CurrentClaim, agent: str) -> RunSpending:
         """Returns the totals of a run that has spent nothing yet."""
-        return cls(job_of(claim), claim.spec.tenant, agent, claim.name)
+        return cls(job_of(claim), claim.spec.tenant, agent, claim.name, claim.spec.plan_tasks)
 
     def add(self, model: str, amount: Amount) -> None:
         """Adds what a call has cost."""
@@ -68,6 +70,8 @@ class RunSpending:
             group = dump_json([self.agent, self.name, model]).decode()
             lines.append([group, *total, *self.confirmed.get(model, Amount())])
         report = {"run": self.id, "job": self.job, "tenant": self.tenant, "totals": lines}
+        if self.plan_tasks:
+            report |= {"plan_tasks": ",".join(self.plan_tasks), "agent": self.agent}
         return dump_json(report).decode()
 
     def charge_listener(self, owner: str, totals: ByModel) -> Call[Budget | None]:

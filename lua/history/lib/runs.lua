@@ -16,7 +16,6 @@ coordq/work/tasks/history/model.py and calls.py in the same folder parse earlier
 position.
 ]]
 --- @import now, now_text from lib/clock
---- @import notify_owner from lib/features
 --- @import spend_work from lib/work
 --- @import HISTORY_KEY, read_history_settings from history/lib/pages
 --- @import add_to_history, count_attempts, count_cost from history/lib/writer
@@ -119,7 +118,7 @@ local function is_worth_keeping(task_name, runs)
 end
 
 -- Returns a task's totals over its earlier runs and the optional current `run`. Also adds the cost
--- of `run` to the statistics, and tells the task's owner.
+-- of `run` to the statistics.
 local function all_runs(task, run)
   local runs = read_earlier_runs(task)
   if not run then return runs end
@@ -128,7 +127,6 @@ local function all_runs(task, run)
   if run.cost > 0 then
     runs.cost = runs.cost + run.cost
     count_cost(run.name, run.release, run.cost)
-    notify_owner('on_cost', task, run.cost)
   end
   return runs
 end

@@ -14,6 +14,7 @@ Like the history, each kind may use max_bytes, and gives way when Redis is short
 depend on the bills of tenants, so those keep JOBS.TENANT_COST_BYTES_MIN in any case.
 ]]
 --- @import now, now_text from lib/clock
+--- @import add_owner_cost from lib/features
 --- @import read_history_settings from history/lib/pages
 --- @import raise_run_total from limits/lib/run_totals
 
@@ -107,14 +108,14 @@ end
 
 -- Adds a run's new spending to its bills. `report` is "" or a JSON object with `run`, `job` ("" for
 -- none), `tenant` and `totals`. Each total is [group, cost, tokens, confirmed cost, confirmed
--- tokens]; see limits/lib/run_totals.
+-- tokens]; see limits/lib/run_totals. A run that works for a plan also has `plan_tasks` and `agent`.
 local function bill_run(report)
   local HOUR_MS = 3600000
   if report == '' then return end
   -- This must work at maxmemory, so begin with a write that needs no memory.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   report = cjson.decode(report)
-  local increases = {}
+  local increases, added = {}, 0
   for _, total in ipairs(report.totals) do
     local group = total[1]
     local cost = raise_run_total(report.run, 'c' .. group, total[2], total[4])
@@ -122,8 +123,10 @@ local function bill_run(report)
     if cost > 0 or tokens > 0 then
       increases[#increases + 1] = { group = group, cost = cost, tokens = tokens }
     end
+    added = added + cost
   end
   if #increases == 0 then return end
+  if report.plan_tasks and added > 0 then add_owner_cost(report, added) end
   local settings = read_history_settings()
   if report.job ~= '' then add_to_bill(report.job, report.tenant, increases, settings) end
   local hour = string.format('%d', math.floor(now / HOUR_MS))

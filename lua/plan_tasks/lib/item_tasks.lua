@@ -8,6 +8,8 @@ HASH plan-item-tasks:<plan> has these fields, where <id> is a task ID:
   item-of:<id>     the task's item, see plan_tasks/lib/item_events
   cost:<id>        the units that the task has spent, see plan_tasks/lib/item_cost
   cost:earlier     the sum of that field for the tasks that were replaced or detached
+  cost-in:<job>:<agent>
+                   the same units, summed by the job and the agent that have spent them
   detached:<item>  "1" if plan_tasks/detach unlinked the item's task, which shows that the entry is
                    missing on purpose and was not lost by Redis
 

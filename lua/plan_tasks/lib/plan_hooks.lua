@@ -7,7 +7,6 @@ task that runs the plan.
 coordq/coordination/plans/tasks/calls.py parses the string that `on_end` writes.
 ]]
 --- @import now from lib/clock
---- @import add_item_cost from plan_tasks/lib/item_cost
 --- @import plan_tasks/lib/item_events as item_events
 --- @import item_tasks_key from plan_tasks/lib/item_tasks
 --- @import note_plan_change from plan_tasks/lib/plan_changed
@@ -41,15 +40,6 @@ function plan_hooks.on_blockers(task, member, blockers, are_new, kept_ms)
   local is_other_claim = redis.call('SET', key, member, 'GET', 'PX', kept_ms) ~= member
   if is_other_claim or are_new then
     item_events.add_for_task(task, 'blocked', task.worker, blockers)
-  end
-end
-
--- Adds a cost to each plan item that the task belongs to.
-function plan_hooks.on_cost(task, cost)
-  local plan_tasks = option(task, OPTION.PLAN_TASKS)
-  if not plan_tasks then return end
-  for plan, task_id in string.gmatch(plan_tasks, '([^,@]+)@(%w+)') do
-    add_item_cost(plan, task_id, string.format('%.15g', cost))
   end
 end
 

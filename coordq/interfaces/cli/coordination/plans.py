@@ -161,9 +161,9 @@ def plan_wait(cli: GlobalOptions, *, name: str, after: str | None, timeout: floa
 @click.argument("item", required=False)
 def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
+    from coordq.coordination.plans._sync.spending import read_spending
     from coordq.coordination.plans.tasks.readiness import describe_items, waiting_items
     from coordq.interfaces.masking import mask_item
-    from coordq.interfaces.plan_overview import read_spending
 
     plan = cli.client.plans.get(name)
     waiting = waiting_items(plan)
@@ -173,7 +173,7 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
         cli.print_fields({**shown, "waits_for": waiting.get(item, [])}, views.item_fields)
         return
     progress = plan.progress()
-    spending = read_spending(cli.client, plan)
+    spending = read_spending(cli.client, name)
     conflicts = len(plan.conflicts())
     if cli.json:
         facts = {"name": name, "digest": plan.digest(), "progress": progress, "spending": spending}

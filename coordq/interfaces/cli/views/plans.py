@@ -14,9 +14,8 @@ if TYPE_CHECKING:
     from coordq.coordination.plans.calls import PlanInfo
     from coordq.coordination.plans.items import PlanItem
     from coordq.coordination.plans.milestones import PlanMilestone
-    from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanEvent
+    from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanEvent, PlanSpending
     from coordq.coordination.plans.progress import PlanProgress
-    from coordq.interfaces.plan_overview import PlanSpending
 
 PLAN_COLUMNS: Final[Columns[PlanInfo]] = (
     Column("Plan", lambda plan: plan.name),

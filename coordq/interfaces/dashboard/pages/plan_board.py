@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from coordq.coordination.plans._sync.cached_copy import cached_copy
+from coordq.coordination.plans._sync.spending import read_spending
 from coordq.coordination.plans.items import STATUSES, PlanItem
 from coordq.coordination.plans.tasks.model import ENDED_STATUSES, FREE_STATUSES, ItemTask
 from coordq.coordination.plans.tasks.readiness import locked_index
@@ -14,7 +15,7 @@ from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
 from coordq.interfaces.masking import TaskMask, mask_edits
-from coordq.interfaces.plan_overview import earlier_rounds, read_spending
+from coordq.interfaces.plan_overview import earlier_rounds
 from coordq.interfaces.task_history import count_restarts
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
@@ -83,7 +84,7 @@ def _read_plan(client: Client, name: str) -> Context:
         tasks = plan._tasks  # noqa: SLF001 - not for users
         with locked_index(plan) as index:
             cards = [_make_card(item, index.facts[item.id], tasks.get(item.id)) for item in plan]
-        spending = read_spending(client, plan)
+        spending = read_spending(client, name)
         return {
             "cards": {card.item.id: card for card in cards},
             "picture": _draw(name, cards),
