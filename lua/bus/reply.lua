@@ -17,6 +17,8 @@ ARGV[9]  question  the sequence number that the requester gave its request, or "
 ARGV[10] session   the session in which the question was asked; "" for none
 ARGV[11] logged    if the request belongs to a job, the reply's "<lane><channel> <header>" for the
                    job's log (see jobs/lib/log), and otherwise ""
+ARGV[12] channel   the channel of the request
+ARGV[13] tenant    the tenant of the request, or ""
 
 Returns  always 1
 
@@ -24,8 +26,19 @@ The client deletes what it has read; unread replies expire a minute after the la
 
 For a task that suspends while it waits, `asker` is its ID and `question` is OWN_SIGNAL.ANSWER.
 ]]
+--- @import now_text from lib/clock
+--- @import add_copy, is_watched, renew_copies from bus/lib/message_copies
 --- @import log_message from jobs/lib/log
 --- @import send_own_signal from tasks/lib/own_signal
+
+-- Returns the envelope of a reply outside a job. An erase finds its copy by the tenant.
+local function header_for_copy()
+  local kind = ARG.how == 'error' and 'reply-error' or 'reply'
+  local id = ARG.request
+  local fields = { i = id, c = id, f = ARG.sender, k = kind }
+  if ARG.tenant ~= '' then fields.e = ARG.tenant end
+  return '{"m":' .. now_text .. ',' .. string.sub(cjson.encode(fields), 2)
+end
 
 local REPLIES_KEPT_MS = 60000
 local REPLIES_MAX = 10000
@@ -36,6 +49,10 @@ local nonce_key = KEYS[1] .. 'bus:call-nonce:reply:' .. ARG.nonce .. ':' .. ARG.
 if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REPEAT.WINDOW_MS) then return 1 end
 local stream, header = string.match(ARG.logged, '^(%S+) (.+)$')
 if stream then log_message(stream, nil, header .. '\n' .. ARG.body) end
+if ARG.how ~= 'part' and is_watched(ARG.sender) then
+  add_copy(LANE.NORMAL .. ARG.channel, header or header_for_copy(), ARG.body)
+  renew_copies()
+end
 if ARG.question == OWN_SIGNAL.ANSWER then
   if ARG.how == 'part' then return 1 end
   local answer = '{"kind":"' .. ARG.how .. '","sender":' .. cjson.encode(ARG.sender) .. ',"body":'

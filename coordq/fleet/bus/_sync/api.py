@@ -331,11 +331,12 @@ class BusAPI(APIBase):
         return published
 
     def recent(self, agent: str, /, *, limit: int = 50) -> list[MessageCopy]:
-        """Returns copies of the direct messages and broadcasts from and to an agent, newest first.
+        """Returns copies of the messages from and to an agent, newest first.
 
         This method consumes nothing, and includes messages that were already handled. Each shard
         keeps about 2,000 copies for all agents together, which expire a day after the last message.
-        Topic messages, session turns and answers to questions are not copied.
+        The agent's answers and its messages to topics are copied only for an hour after a call of
+        this method, so that they cost nothing while nobody looks. Session turns are not copied.
 
         A copy has the first 2 KiB of the body. A broadcast for which a topology names hundreds of
         agents is listed only for its sender. The agent's page in the dashboard shows the same

@@ -184,6 +184,8 @@ def reply(
         "question": question,
         "session": session_id,
         "logged": _reply_for_log(message, kind, sender) if message.job_id else "",
+        "channel": message.channel,
+        "tenant": message.tenant,
     }
     return named_call("bus/reply", int(shard), args, int)
 

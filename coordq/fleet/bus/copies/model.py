@@ -13,6 +13,8 @@ from coordq.fleet.bus.channel import BROADCAST, PRIORITIES
 from coordq.fleet.bus.model import PACKED, Message, dump, is_addressed_to, read_message
 
 PREVIEW_BYTES: Final = 2048
+ANSWERS: Final = ("reply", "reply-error")
+"""The kinds of an answer's copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +44,10 @@ def read_copy(fields: Sequence[bytes], agent: str) -> MessageCopy | None:
     truncated = extent == "part"
     body = _preview(body) if truncated else body
     message = read_message(channel, PRIORITIES[place[0]], header, body)
-    is_involved = message.sender == agent or is_addressed_to(message, agent)
+    # An answer has the channel of its question, but goes only to the one who has asked.
+    is_broadcast_answer = channel == BROADCAST and message.kind in ANSWERS
+    is_recipient = is_addressed_to(message, agent) and not is_broadcast_answer
+    is_involved = message.sender == agent or is_recipient
     return MessageCopy(message, truncated) if is_involved else None
 
 

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordq.fleet.breakers.calls import breaker_subject
+from coordq.fleet.bus.copies.model import ANSWERS
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
+from coordq.interfaces.dead_messages import count_dead_messages
 
 if TYPE_CHECKING:
     from coordq.fleet.bus._sync.api import BusAPI
     from coordq.fleet.bus.calls.queries import ChannelView
-
-DEAD_COUNTED_MAX: Final = 500
-"""How many dead messages the Topics tab reads. Beyond that, its counts are lower bounds."""
 
 
 def _registry(visit: Visit) -> Context:
@@ -61,14 +60,10 @@ def _topics(visit: Visit) -> Context:
         channels = visit.slice_of(_full_channels_first, bus=bus)
         lags = {group.name: group.lag for group in groups}
     slowest_first = sorted(groups, key=lambda group: -lags.get(group.name, 0))
-    # A group's own counter also includes the messages that were requeued or deleted since.
-    has_dead = any(group.counters.get("dead") for group in groups)
-    dead = visit.shared(bus.dead_letters.list, limit=DEAD_COUNTED_MAX) if has_dead else []
     return {
         "channels": channels,
         "groups": visit.slice(slowest_first, "groups"),
-        "dead": Counter(letter.group for letter in dead),
-        "has_more_dead": len(dead) == DEAD_COUNTED_MAX,
+        "dead": count_dead_messages(groups, partial(visit.shared, bus.dead_letters.list)),
     }
 
 
@@ -96,6 +91,7 @@ def _agent(visit: Visit) -> Context:
     return {
         "agent": agent,
         "breaker": visit.attempt(visit.client.breakers.get, breaker_subject(agent.name)),
+        "answers": ANSWERS,
         "copies": visit.slice(visit.client.bus.recent(agent.name)),
     }
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
+from typing import Any
 
 import pytest
 
 from coordq import Client
+from coordq.engine import keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.copies._sync.reader import CopyReader
 from tests.fixtures.commands import Shell
@@ -63,3 +67,47 @@ def test_a_reader_that_falls_behind_knows_it(client: Client) -> None:
     for amount, has_gap in ((1, False), (250, False), (2500, True), (0, False)):
         client.bus.publish_many([("@ada", 0)] * amount)
         assert (len(reader.read(5000)) < amount, reader.has_gap) == (has_gap, has_gap)
+
+
+def ask_ada(client: Client, channel: str, **options: Any) -> None:
+    """Has Ada answer a question in two parts."""
+    with client.bus.subscribe(channel) as inbox, ThreadPoolExecutor() as threads:
+        answer = threads.submit(client.bus.ask, channel, "question", timeout=60, **options)
+        question = inbox.receive(60)
+        assert question
+        question.reply("part", more=True, sender="ada")
+        question.reply("answer", sender="ada")
+        question.ack()
+        answer.result()
+
+
+def test_answers_and_topics_are_copied_only_while_somebody_looks(client: Client) -> None:
+    """Looking at one agent does not copy the topics of others."""
+    client.bus.add_group(ConsumerGroup("readers", ("news.*",)))
+
+    def talk() -> None:
+        for sender in ("ada", "bob", ""):
+            client.bus.publish("news.today", f"from {sender}", sender=sender)
+        ask_ada(client, "prices.asked")
+
+    talk()
+    assert not client.engine.execute(0, "EXISTS", bus_keys.copies(keys.root(client.namespace, 0)))
+    assert client.bus.recent("ada") == []
+    talk()
+
+    answer, news = (copy.message for copy in client.bus.recent("ada"))
+    assert (answer.kind, answer.body, answer.channel) == ("reply", "answer", "prices.asked")
+    assert (news.body, news.channel) == ("from ada", "news.today")
+    assert answer.sent_ms > 0
+    assert client.bus.recent("bob") == []
+
+
+def test_the_copy_of_an_answer_is_erased_with_its_tenant(client: Client) -> None:
+    """Nothing else remains of a question on a topic."""
+    client.bus.recent("ada")
+    ask_ada(client, "prices.asked", tenant="acme")
+    ask_ada(client, "prices.asked", tenant="other")
+
+    client.tenants.erase("acme")
+
+    assert [copy.message.tenant for copy in client.bus.recent("ada")] == ["other"]

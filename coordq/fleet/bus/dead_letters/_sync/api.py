@@ -7,7 +7,9 @@ import builtins
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
+from coordq.base.masking import mask_texts, secret_texts
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys
@@ -104,9 +106,9 @@ class BusDeadLettersAPI(APIBase):
 
 
 def find_dead_letter_of_job(engine: Engine, job_id: str) -> DeadMessage | None:
-    """Looks for a message of a job among the newest dead letters."""
+    """Looks for a message of a job among the newest dead letters. Its reason is masked."""
     for letter in BusDeadLettersAPI(engine).list(limit=calls.PAGE_MAX):
         with suppress(*READ_ERRORS):
-            if job_id.encode() in letter.header and letter.message().job_id == job_id:
-                return letter
+            if job_id.encode() in letter.header and (message := letter.message()).job_id == job_id:
+                return replace(letter, reason=mask_texts(letter.reason, secret_texts(message.body)))
     return None

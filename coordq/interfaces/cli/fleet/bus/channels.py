@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -16,9 +17,9 @@ from coordq.interfaces.cli.views.table import (
     Column,
     Columns,
     Fields,
-    failure_count,
     print_json,
 )
+from coordq.interfaces.dead_messages import DeadCount, count_dead_messages
 from coordq.interfaces.text_format import (
     format_age,
     format_number,
@@ -50,21 +51,6 @@ _CHANNEL_COLUMNS: Final[Columns[ChannelView]] = (
     Column("Groups", lambda view: len(view.groups), right=True, drop=1),
     Column("Slowest", lambda view: view.slowest_group or "-", truncate=True),
     Column("Last used", lambda view: _ago(view.used_ms), right=True, drop=3),
-)
-_GROUP_COLUMNS: Final[Columns[GroupView]] = (
-    Column("Group", lambda view: view.name, truncate=True),
-    Column("Patterns", lambda view: " ".join(view.group.patterns) or "its mailbox", truncate=True),
-    Column("Lag", lambda view: view.lag, right=True),
-    Column("Oldest", lambda view: _format_age(view.oldest_age_ms), right=True),
-    Column("Unacked", lambda view: view.in_flight, right=True),
-    Column("Delivered", lambda view: view.counters["taken"], right=True, drop=2),
-    Column("Redelivered", lambda view: view.counters["again"], right=True, drop=3),
-    Column("Handled", lambda view: view.counters["handled"], right=True),
-    Column("Dead", lambda view: failure_count(view.counters["dead"]), right=True),
-    Column("Consumers", lambda view: len(view.consumers), right=True),
-    Column(
-        "Last seen", lambda view: _ago(max(view.consumers.values(), default=0)), right=True, drop=1
-    ),
 )
 _CAPACITY_COLUMNS: Final[Columns[ChannelCapacity]] = (
     Column("Channel", lambda capacity: capacity.channel, truncate=True),
@@ -121,16 +107,48 @@ def _channel_fields(view: ChannelView) -> Fields:
     return fields
 
 
+def _dead_cell(count: DeadCount) -> Cell:
+    return Cell(str(count), "red" if count.amount else "")
+
+
+def _group_columns(dead: Mapping[str, DeadCount]) -> Columns[GroupView]:
+    return (
+        Column("Group", lambda view: view.name, truncate=True),
+        Column(
+            "Patterns", lambda view: " ".join(view.group.patterns) or "its mailbox", truncate=True
+        ),
+        Column("Lag", lambda view: view.lag, right=True),
+        Column("Oldest", lambda view: _format_age(view.oldest_age_ms), right=True),
+        Column("Unacked", lambda view: view.in_flight, right=True),
+        Column("Delivered", lambda view: view.counters["taken"], right=True, drop=2),
+        Column("Redelivered", lambda view: view.counters["again"], right=True, drop=3),
+        Column("Handled", lambda view: view.counters["handled"], right=True),
+        Column("Dead", lambda view: _dead_cell(dead[view.name]), right=True),
+        Column("Consumers", lambda view: len(view.consumers), right=True),
+        Column(
+            "Last seen",
+            lambda view: _ago(max(view.consumers.values(), default=0)),
+            right=True,
+            drop=1,
+        ),
+    )
+
+
 @click.command("groups", cls=CLICommand)
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
     """List consumer groups: their patterns, lags, counters and consumers.
 
     The lag is the number of messages that a group has not finished, whether unread or
-    unacknowledged. "Oldest" is the age of the oldest such message.
+    unacknowledged. "Oldest" is the age of the oldest such message. "Dead" counts the group's dead
+    letters that have not been requeued or purged, and has a "+" if there may be more.
     """
     views = [cli.client.bus.group(name) for name in names] if names else cli.client.bus.groups()
-    cli.print_table(views, _GROUP_COLUMNS, empty="There are no consumer groups.")
+    dead = count_dead_messages(views, cli.client.bus.dead_letters.list)
+    if cli.json:
+        print_json([view.to_json() | {"dead_letters": dead[view.name].amount} for view in views])
+    else:
+        cli.print_table(views, _group_columns(dead), empty="There are no consumer groups.")
 
 
 @click.command("delete-group", cls=CLICommand)

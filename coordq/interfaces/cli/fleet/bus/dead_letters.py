@@ -21,15 +21,14 @@ from coordq.interfaces.text_format import format_time, one_line
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
-_COLUMNS: Final[Columns[DeadMessage]] = (
-    Column("ID", lambda letter: letter.id),
-    Column("Group", lambda letter: letter.group or "-", truncate=True),
-    Column("Channel", lambda letter: letter.channel, truncate=True),
-    Column("Deliveries", lambda letter: letter.deliveries, right=True, drop=2),
-    Column("Time", lambda letter: format_time(letter.at_ms), drop=1),
-    Column("Reason", lambda letter: one_line(letter.reason), truncate=True),
+_COLUMNS: Final[Columns[dict[str, Any]]] = (
+    Column("ID", lambda letter: letter["id"]),
+    Column("Group", lambda letter: letter["group"] or "-", truncate=True),
+    Column("Channel", lambda letter: letter["channel"], truncate=True),
+    Column("Deliveries", lambda letter: letter["deliveries"], right=True, drop=2),
+    Column("Time", lambda letter: format_time(letter["at_ms"]), drop=1),
+    Column("Reason", lambda letter: one_line(letter["reason"]), truncate=True),
 )
 _filters = option_group(
     option("--group NAME", "Only messages of this group.", default=""),
@@ -44,9 +43,12 @@ bus_dead_letter = CLIGroup("dead-letter", help="List, requeue and purge failed m
 @_filters
 @limit_option()
 def bus_dead_letter_list(cli: GlobalOptions, *, group: str, channel: str, limit: int) -> None:
-    """List dead letters of the bus, the newest first."""
+    """List dead letters of the bus, the newest first. Secrets are masked."""
+    from coordq.interfaces.masking import mask_dead_message
+
     letters = cli.client.bus.dead_letters.list(group=group, channel=channel, limit=limit)
-    cli.print_table(letters, _COLUMNS, empty="There are no dead letters.")
+    shown = [mask_dead_message(letter) for letter in letters]
+    cli.print_table(shown, _COLUMNS, empty="There are no dead letters.")
 
 
 @bus_dead_letter.command("requeue")
