@@ -106,5 +106,5 @@ def test_no_page_shows_an_internal_key(
         pages = dict(crawl(client, "/", f"/tasks/show?id={ids[0]}"))
 
     assert {f"/tasks/show?id={one}" for one in (*ids, waiting)} <= pages.keys()
-    assert "tool refund/look-up" in pages[f"/tasks/show?id={ids[1]}"]
+    assert "tool refund/look-up" in pages[f"/tasks/show?id={ids[-1]}"]
     assert not {at: leaks for at, text in pages.items() if (leaks := INTERNAL.findall(text))}

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import threading
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from pydantic import SecretStr
+from pydantic import SecretStr, ValidationError, validate_call
 from starlette.testclient import TestClient
 
 from benchmarks.provider import LocalProvider, Turn
 from coordq import Agent, Client, current_context
 from coordq.errors import TaskFailed
+from coordq.integrations.any_agent import durable_models, durable_tool
 from coordq.interfaces.dashboard import create_app
 from coordq.testing import InProcessWorker
 from tests.integrations.frameworks.application import new_client
@@ -117,7 +119,33 @@ async def with_langchain(url: str) -> object:
     return (await arun_agent(clerk, {"messages": [("user", "Help")]}))["messages"][-1].text
 
 
+async def with_own_loop(url: str) -> object:
+    tools: Any = {"notify": durable_tool(notify), "refund": durable_tool(validate_call(refund))}
+
+    async def answer(call: Any) -> dict[str, str]:
+        tool, args = tools[call.function.name], json.loads(call.function.arguments)
+        try:
+            result = await asyncio.to_thread(tool, **args)
+        except ValidationError as error:
+            result = str(error)
+        return {"role": "tool", "tool_call_id": call.id, "content": result}
+
+    messages: list[Any] = [{"role": "user", "content": "Help"}]
+    async with new_client(url) as client:
+        with durable_models():
+            while True:
+                response = await client.chat.completions.create(model=MODEL, messages=messages)
+                message = response.choices[0].message
+                if not message.tool_calls:
+                    return message.content
+                messages += [
+                    message.to_dict(),
+                    *await asyncio.gather(*map(answer, message.tool_calls)),
+                ]
+
+
 INTEGRATIONS = {
+    "openai": with_own_loop,
     "pydantic_ai": with_pydantic_ai,
     "agents": with_openai_agents,
     "langchain_openai": with_langchain,

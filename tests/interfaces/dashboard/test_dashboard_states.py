@@ -31,12 +31,16 @@ pytestmark = pytest.mark.integration
 
 WORKER = """
 import threading
-from coordq import Agent
+from coordq import Agent, Context
 agent = Agent("blocker")
 
 @agent.task
 def block() -> None:
     threading.Event().wait()
+
+@agent.task
+def pay(ctx: Context, units: int) -> None:
+    ctx.spend(units)
 """
 
 
@@ -71,9 +75,13 @@ def press(client: Client, action: str, **params: str) -> str:
     return words(_act(asked))
 
 
+def printed(client: Client, *arguments: str) -> str:
+    with sample.running(client, *arguments) as process:
+        return process.communicate()[0]
+
+
 def command(client: Client, *arguments: str) -> Any:
-    with sample.running(client, *arguments, "--json") as process:
-        return json.loads(process.communicate()[0])
+    return json.loads(printed(client, *arguments, "--json"))
 
 
 @contextmanager
@@ -196,10 +204,14 @@ def test_topics_count_the_dead_messages_that_exist(client: Client) -> None:
     """The count is the last cell of the group's row."""
     letter_id = add_dead_message(client, 1)
     assert page(client, "/agents", view="topics").endswith(" 1")
+    assert command(client, "bus", "groups")[0]["dead_letters"] == 1
 
     client.bus.dead_letters.requeue(letter_id)
 
     assert page(client, "/agents", view="topics").endswith(" 0")
+    (group,) = command(client, "bus", "groups")
+    assert (group["dead_letters"], group["dead"]) == (0, 1)
+    assert printed(client, "bus", "groups").splitlines()[1].split()[8] == "0"
 
 
 def test_a_stand_in_takes_the_place_of_the_hub(client: Client) -> None:
@@ -242,6 +254,10 @@ def test_a_dead_message_is_found_and_read_in_full(client: Client) -> None:
     assert "Sender ada" in whole
     assert letter_id in found
     assert "hunter2" not in whole + found + page(client, "/")
+    for options in ((), ("--json",)):
+        listed = printed(client, "bus", "dead-letter", "list", *options)
+        assert "cannot log in" in listed
+        assert "hunter2" not in listed
     assert letter_id not in page(client, "/dead-letters/messages", q="orders")
     assert "Deleted 0" in press(client, "delete-messages", q="orders", confirmed="yes")
     assert "Deleted 1" in press(client, "delete-messages", q="fund", confirmed="yes")
@@ -265,11 +281,44 @@ def test_a_memory_and_its_votes_are_read_in_full(client: Client) -> None:
 # -- Real engines and real failures ----------------------------------------------------------------
 
 
+def stop_plan_after_a_rejection(client: Client) -> None:
+    with client.plans.open("book", me="rex") as plan:
+        plan.add("draft", task="pay", args={"units": 1000})
+        plan.add("review", after=["draft"])
+        plan.add("print", task="pay", args={"units": 1}, after=["review"], estimate=4)
+        plan.add("cover", status="cancelled")
+        plan.sync()
+        run = client.plans.run("book", budget=1500)
+        review = wait_until(plan.claim)
+        review.finish("Too long", reject="draft", cost=50)
+        wait_until(lambda: plan["draft"].round == 2 and plan["draft"].status == "done")
+        client.tasks.cancel(run.id, reason="too expensive")
+        wait_until(lambda: client.tasks.get(run.id).state.ended)
+
+
+def compare_plan_with_its_commands(client: Client) -> None:
+    shown = command(client, "plan", "show", "book")
+    draft = command(client, "plan", "show", "book", "draft")
+    progress, spending = shown["progress"], shown["spending"]
+    board = page(client, "/plans/show", name="book")
+
+    assert (spending["cost"], spending["agents"]) == (2050, {"blocker": 2000, "rex": 50})
+    assert f"{spending['cost']:,.0f} of {spending['budget']['cap']:,.0f} units" in board
+    assert re.search(r"Who does what.* rex [^A-Z]*\b50 units", board)
+    assert f"{progress['done']} of {progress['total']} items done" in board
+    assert progress["stopped"]
+    assert f"The plan has stopped. {progress['stopped'].replace('`', '')}" in board
+    assert progress["expected_ms"] is None
+    assert "expected" not in board + printed(client, "plan", "show", "book")
+    assert f"Round {draft['round'] - 1} was ended by rex: {draft['reason']}" in board
+
+
 @pytest.mark.long
-def test_pages_and_commands_agree_after_kills_and_a_rollback(
-    client: Client, tmp_path: Path
-) -> None:
-    """A supervisor that has shut down is not dead, unlike the killed leader."""
+def test_pages_and_commands_agree_on_a_troubled_fleet(client: Client, tmp_path: Path) -> None:
+    """It has seen kills, a rollback, a rejection and a stopped plan.
+
+    A supervisor that has shut down is not dead, unlike the killed leader.
+    """
     status = client.fleet.status
     with ExitStack() as stack:
         leader = stack.enter_context(sample.running(client, "supervisor"))
@@ -288,6 +337,10 @@ def test_pages_and_commands_agree_after_kills_and_a_rollback(
         assert not status().standby
         wait_until(lambda: len(client.history.deploys()) == 3)
         wait_until(lambda: [one.condition for one in status().workers].count("healthy") == 1)
+
+        stop_plan_after_a_rejection(client)
+        compare_plan_with_its_commands(client)
+        wait_until(lambda: not any(one.typed_info.running for one in client.workers.list()))
 
         fleet = command(client, "fleet", "status")
         (live,) = command(client, "fleet", "workers", "list")

@@ -12,6 +12,7 @@ from coordq.errors import Conflict
 from coordq.testing import InProcessWorker, run_burst
 from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
+from tests.interfaces.dashboard.test_dashboard_states import page
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -93,6 +94,17 @@ def test_a_stopped_plan_says_why_and_expects_no_end(client: Client, tab: Tab) ->
 
     expect(tab.page.locator("#spending dd")).to_have_text(["905 units", "5 of 50 units"])
     expect(tab.page.locator("#stopped")).to_have_count(0)
+
+
+def test_a_claimed_item_counts_against_the_budget(client: Client) -> None:
+    with InProcessWorker(client, agent), client.plans.open("book", me="ada") as plan:
+        plan.add("a", task="write", args={"units": 5})
+        plan.add("b", after=["a"])
+        plan.sync()
+        client.plans.run("book", budget=100)
+        wait_until(plan.claim).finish(cost=900)
+
+        assert "905 of 100 units" in page(client, "/plans/show", name="book")
 
 
 def test_a_failed_card_has_its_error(client: Client, tab: Tab) -> None:

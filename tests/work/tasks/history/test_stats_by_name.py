@@ -115,6 +115,7 @@ def test_only_a_change_of_release_is_a_deploy(shard: ShardClient, client: Client
         ({"median_ms": 300}, {"median_ms": 500}, ""),
         ({}, {"retries": 30}, "more errors (30% of runs instead of 0%) since release new"),
         ({"median_ms": 300}, {"median_ms": 900, "succeeded": 1}, ""),
+        ({"median_ms": 1}, {"median_ms": 21_247, "succeeded": 1}, ""),
         ({}, {"failed": 1}, ""),
         ({"retries": 20}, {"retries": 30}, ""),
         ({"succeeded": 0, "failed": 5}, {"succeeded": 0, "failed": 5}, ""),
