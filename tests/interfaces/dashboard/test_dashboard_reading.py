@@ -23,9 +23,11 @@ def test_an_agents_page_has_its_answers_and_topics(client: Client) -> None:
 
     ask_ada(client, "prices.asked")
     client.bus.publish("news.today", {"password": "hunter2"}, sender="ada")
+    client.bus.publish("news.long", {"password": "hunter2", "text": "word " * 999}, sender="ada")
 
     text = page(client, "/agents/agent", name="ada")
     assert re.search(r"ada to the topic news.today .* ada answers a question \S+ ago answer ", text)
+    assert "word word" in text
     assert "hunter2" not in text
 
 

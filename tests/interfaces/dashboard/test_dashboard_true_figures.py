@@ -115,6 +115,7 @@ def test_a_failed_card_has_its_error(client: Client, tab: Tab) -> None:
     tab.open("/plans/show?name=shop")
 
     expect(tab.page.locator("#column-blocked")).to_contain_text("ValueError: no stock")
+    expect(tab.content.get_by_role("list", name="Agents")).to_contain_text("1 failed")
     tab.open("/catalog")
     expect(tab.content).to_contain_text("backoff: 10m")
 

@@ -48,6 +48,7 @@ class _AgentWork:
     now: list[_ItemCard] = field(default_factory=list)
     later: int = 0
     done: int = 0
+    failed: int = 0
     cost: float = 0
 
 
@@ -130,6 +131,8 @@ def _work_by_agent(cards: Sequence[_ItemCard], billed: Mapping[str, float]) -> l
         status = card.facts.status
         if status == "done":
             work.done += 1
+        elif status == "failed":
+            work.failed += 1
         elif status in FREE_STATUSES:
             work.later += 1
         elif status not in ENDED_STATUSES:
