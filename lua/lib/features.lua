@@ -41,7 +41,7 @@ end
 
 -- Tells the owners of a task what its run has just added to the bills; see jobs/lib/bills.
 local function add_owner_cost(report, cost)
-  add_run_cost(report, cost)
+  if report.plan_tasks then add_run_cost(report, cost) end
 end
 
 local function notify_bus_of_end(task_id, delivery)

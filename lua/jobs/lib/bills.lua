@@ -108,7 +108,7 @@ end
 
 -- Adds a run's new spending to its bills. `report` is "" or a JSON object with `run`, `job` ("" for
 -- none), `tenant` and `totals`. Each total is [group, cost, tokens, confirmed cost, confirmed
--- tokens]; see limits/lib/run_totals. A run that works for a plan also has `plan_tasks` and `agent`.
+-- tokens]; see limits/lib/run_totals. Other fields are for the owners of the task.
 local function bill_run(report)
   local HOUR_MS = 3600000
   if report == '' then return end
@@ -126,7 +126,7 @@ local function bill_run(report)
     added = added + cost
   end
   if #increases == 0 then return end
-  if report.plan_tasks and added > 0 then add_owner_cost(report, added) end
+  if added > 0 then add_owner_cost(report, added) end
   local settings = read_history_settings()
   if report.job ~= '' then add_to_bill(report.job, report.tenant, increases, settings) end
   local hour = string.format('%d', math.floor(now / HOUR_MS))

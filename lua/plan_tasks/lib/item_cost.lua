@@ -18,7 +18,8 @@ local function add_item_cost(plan, task_id, units, spender)
   if spender then redis.pcall('HINCRBYFLOAT', key, 'cost-in:' .. spender, units) end
 end
 
--- Adds a cost to each plan item that a run works for. See bill_run in jobs/lib/bills for `report`.
+-- Adds a cost to each plan item that a run works for. `report` is that of bill_run in
+-- jobs/lib/bills, with the fields `plan_tasks` and `agent`.
 local function add_run_cost(report, cost)
   for plan, task_id in string.gmatch(report.plan_tasks, '([^,@]+)@(%w+)') do
     add_item_cost(plan, task_id, string.format('%.15g', cost), report.job .. ':' .. report.agent)
