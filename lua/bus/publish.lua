@@ -57,7 +57,7 @@ groups remain to be notified, a second line names the announcement.
 --- @import evict_low from bus/lib/evict_messages
 --- @import mark_unread, write_counters from bus/lib/group
 --- @import MANY_GROUPS, create_lane, load_groups from bus/lib/match_groups
---- @import add_copy, is_watched, renew_copies from bus/lib/message_copies
+--- @import add_copy, renew_copies from bus/lib/message_copies
 --- @import find_handler_nonce, save_handler_nonce from bus/lib/publish_deduplication
 --- @import log_message from jobs/lib/log
 
@@ -160,24 +160,24 @@ local function append(call, channel, lane, at, amount)
 end
 
 -- The sender of a topic's message directly follows its ID.
-local function has_watched_sender(header)
-  local sender = string.match(header, '^{"i":"%w+","f":"([^"]+)"')
-  return sender and is_watched(sender)
+local function has_sender(header)
+  return string.find(header, '^{"i":"%w+","f":"[^"]') ~= nil
 end
 
 -- Stores copies for later inspection, see bus/lib/message_copies. The `amount` messages start at
 -- ARGV[at].
-local function copy_messages(call, channel, lane, at, amount)
+local function copy_messages(channel, lane, at, amount)
   local kind = string.sub(channel.name, 1, 1)
   local is_topic = kind ~= CHANNEL.MAILBOX and kind ~= CHANNEL.BROADCAST
-  if is_topic and not call.has_watchers then return end
+  local has_copied = false
   for _ = 1, amount do
-    if not is_topic or has_watched_sender(ARGV[at + 1]) then
+    if not is_topic or has_sender(ARGV[at + 1]) then
       add_copy(lane .. channel.name, ARGV[at + 1], ARGV[at + 2])
+      has_copied = true
     end
     at = at + MESSAGE_FIELDS
   end
-  renew_copies()
+  if has_copied then renew_copies() end
 end
 
 -- Returns the number and names of the groups that receive a message. For a broadcast with an
@@ -212,7 +212,7 @@ local function publish_batch(call, channel, lane, at, amount)
     channel.published = channel.published + #ids
     channel.filled = true
     announce(call, channel, stream, ids, skipped)
-    copy_messages(call, channel, lane, at, #ids)
+    copy_messages(channel, lane, at, #ids)
     table.insert(call.used_channels, now_text)
     table.insert(call.used_channels, channel.name)
   end
@@ -336,10 +336,8 @@ if announcement ~= '' then
 end
 
 local at, done, prepared, full_streams = string.match(position, '^(%d*) ?(%d*)(%+?)(.*)$')
-local stored = redis.call('MGET', KEYS[1] .. 'bus:version', KEYS[1] .. 'bus:watched')
 local call = {
-  version = stored[1] or '0',
-  has_watchers = stored[2],
+  version = redis.call('GET', KEYS[1] .. 'bus:version') or '0',
   -- The previous call set up a channel, but had no work budget left to publish.
   was_prepared = prepared == '+',
   only_prepared = false, -- This call set up a channel, but has no work budget left to publish.

@@ -27,7 +27,7 @@ The client deletes what it has read; unread replies expire a minute after the la
 For a task that suspends while it waits, `asker` is its ID and `question` is OWN_SIGNAL.ANSWER.
 ]]
 --- @import now_text from lib/clock
---- @import add_copy, is_watched, renew_copies from bus/lib/message_copies
+--- @import add_copy, renew_copies from bus/lib/message_copies
 --- @import log_message from jobs/lib/log
 --- @import send_own_signal from tasks/lib/own_signal
 
@@ -49,7 +49,7 @@ local nonce_key = KEYS[1] .. 'bus:call-nonce:reply:' .. ARG.nonce .. ':' .. ARG.
 if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REPEAT.WINDOW_MS) then return 1 end
 local stream, header = string.match(ARG.logged, '^(%S+) (.+)$')
 if stream then log_message(stream, nil, header .. '\n' .. ARG.body) end
-if ARG.how ~= 'part' and is_watched(ARG.sender) then
+if ARG.how ~= 'part' and ARG.sender ~= '' then
   add_copy(LANE.NORMAL .. ARG.channel, header or header_for_copy(), ARG.body)
   renew_copies()
 end

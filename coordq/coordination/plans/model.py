@@ -126,6 +126,6 @@ class PlanSpending(JSONFields):
 
     cost: float
     agents: dict[str, float]
-    """The cost by agent. Empty if a release before 0.6.0 has run the items."""
+    """The cost by agent. Empty if the stored costs of the items name no agents."""
     budget: Budget | None
     """The budget of the plan's last run."""

@@ -75,13 +75,3 @@ def dead_letters(root: str) -> str:
 def copies(root: str) -> str:
     """The capped, expiring STREAM of message copies. See bus/lib/message_copies."""
     return f"{root}bus:copies"
-
-
-def watchers(root: str) -> str:
-    """The expiring STRING that exists while any agent is watched. See bus/lib/message_copies."""
-    return f"{root}bus:watched"
-
-
-def watched_agent(root: str, agent: str) -> str:
-    """The expiring STRING that has an agent's answers and its messages to topics copied."""
-    return f"{root}bus:watched:{agent}"

@@ -1,9 +1,8 @@
 --[[
 bus/lib/message_copies: keeps copies of agents' messages, for read-only inspection.
 
-Direct messages and broadcasts are always copied. Topics can be far busier, so an agent's messages
-to topics and its answers are copied only while STRING bus:watched:<agent> exists. Readers of the
-copies set it, along with STRING bus:watched, which says that any agent is watched.
+Direct messages and broadcasts are copied. Answers and messages to topics are copied if an agent has
+sent them, since the copies are looked up by agent.
 
 STREAM bus:copies keeps about 2,000 copies, and expires a day after the last write. Each entry has
 one field, whose value is "<header>\n<body>". The field is named "<lane><channel> whole", or
@@ -36,8 +35,4 @@ local function renew_copies()
   redis.call('PEXPIRE', KEYS[1] .. 'bus:copies', KEPT_MS)
 end
 
-local function is_watched(agent)
-  return redis.call('EXISTS', KEYS[1] .. 'bus:watched:' .. agent) == 1
-end
-
-return { add_copy = add_copy, is_watched = is_watched, renew_copies = renew_copies }
+return { add_copy = add_copy, renew_copies = renew_copies }

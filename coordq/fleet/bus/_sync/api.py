@@ -335,8 +335,7 @@ class BusAPI(APIBase):
 
         This method consumes nothing, and includes messages that were already handled. Each shard
         keeps about 2,000 copies for all agents together, which expire a day after the last message.
-        The agent's answers and its messages to topics are copied only for an hour after a call of
-        this method, so that they cost nothing while nobody looks. Session turns are not copied.
+        The copies include the agent's answers and its messages to topics, but no turns of sessions.
 
         A copy has the first 2 KiB of the body. A broadcast for which a topology names hundreds of
         agents is listed only for its sender. The agent's page in the dashboard shows the same

@@ -4,19 +4,15 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
 from coordq.base.names import check_name
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import RedisAccessDenied, Refused
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.copies.model import MessageCopy, read_copy
 
 PAGE: Final = 100
-WATCHED_S: Final = 3600
-"""How long after a read the agent's answers and its messages to topics are still copied."""
 
 
 class CopyReader:
@@ -35,17 +31,9 @@ class CopyReader:
         self.has_gap = False
         found: list[tuple[int, MessageCopy]] = []
         for shard in range(self._engine.shards):
-            await self._watch(shard)
             found += reversed(await self._read_shard(shard, limit))
         found.sort(key=lambda pair: pair[0])
         return [copy for _, copy in found[-limit:]]
-
-    async def _watch(self, shard: int) -> None:
-        root = keys.root(self._engine.namespace, shard)
-        # A reader that may not write, or finds Redis full, still gets the copies that exist.
-        with suppress(Refused, RedisAccessDenied):
-            for key in (bus_keys.watched_agent(root, self._agent), bus_keys.watchers(root)):
-                await self._engine.execute(shard, "SET", key, 1, "EX", WATCHED_S)
 
     async def _read_shard(self, shard: int, limit: int) -> list[tuple[int, MessageCopy]]:
         """Returns the message copies stored on a shard since the last read, newest first.

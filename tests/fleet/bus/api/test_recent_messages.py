@@ -81,19 +81,14 @@ def ask_ada(client: Client, channel: str, **options: Any) -> None:
         answer.result()
 
 
-def test_answers_and_topics_are_copied_only_while_somebody_looks(client: Client) -> None:
-    """Looking at one agent does not copy the topics of others."""
+def test_an_agents_answers_and_messages_to_topics_are_copied(client: Client) -> None:
+    """What a service publishes is not, since no agent's page would show it."""
     client.bus.add_group(ConsumerGroup("readers", ("news.*",)))
-
-    def talk() -> None:
-        for sender in ("ada", "bob", ""):
-            client.bus.publish("news.today", f"from {sender}", sender=sender)
-        ask_ada(client, "prices.asked")
-
-    talk()
+    client.bus.publish("news.today", "from a service")
     assert not client.engine.execute(0, "EXISTS", bus_keys.copies(keys.root(client.namespace, 0)))
-    assert client.bus.recent("ada") == []
-    talk()
+
+    client.bus.publish("news.today", "from ada", sender="ada")
+    ask_ada(client, "prices.asked")
 
     answer, news = (copy.message for copy in client.bus.recent("ada"))
     assert (answer.kind, answer.body, answer.channel) == ("reply", "answer", "prices.asked")
@@ -104,7 +99,6 @@ def test_answers_and_topics_are_copied_only_while_somebody_looks(client: Client)
 
 def test_the_copy_of_an_answer_is_erased_with_its_tenant(client: Client) -> None:
     """Nothing else remains of a question on a topic."""
-    client.bus.recent("ada")
     ask_ada(client, "prices.asked", tenant="acme")
     ask_ada(client, "prices.asked", tenant="other")
 
