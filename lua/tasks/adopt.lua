@@ -9,6 +9,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  owner     the ID of the owning task
 ARGV[2]  adopted   the ID of a session or task, or "" only to read the owner's state
+ARGV[3]  question  if `adopted` answers a question, a name for it. The field q:<question> then has
+                   the task's ID, so that a repeat of the question finds it. Otherwise ""
 
 Returns  1 if the owner is cancelled, and `adopted` is being cancelled too. Otherwise 0, also if
          there is no such task
@@ -34,8 +36,9 @@ if is_cancelled then
   flush_changes()
   return 1
 end
-local is_new = owner.state ~= STATE.SUCCEEDED and redis.call('HSETNX', key, 'a:' .. ARG.adopted, 1)
-if is_new == 1 then
+if owner.state == STATE.SUCCEEDED then return 0 end
+if ARG.question ~= '' then redis.call('HSET', key, 'q:' .. ARG.question, ARG.adopted) end
+if redis.call('HSETNX', key, 'a:' .. ARG.adopted, 1) == 1 then
   -- The cancel of a flow reaches only its nodes, so this node has to pass it on.
   redis.call('HSET', key, 'outside_flow', 1)
   redis.call('RPUSH', KEYS[1] .. 'needs:' .. owner.id, ARG.adopted)

@@ -138,6 +138,8 @@ class Message(NamedTuple):
     """Whether a clean-up step has caused the message, which then outlives a cancel of its job."""
     owner_id: str = ""
     """The task whose cancel withdraws the message: its asker, or the opener of its session."""
+    question_key: str = ""
+    """What a task's question has in common with its repeats. See `listeners/asked_again.py`."""
 
     @property
     def topic(self) -> str:
@@ -173,7 +175,7 @@ class Message(NamedTuple):
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via", "repliers"),
             *("other_readings", "trace_headers", "audience", "published_ms", "details"),
-            *("budgets", "is_clean_up", "owner_id"),
+            *("budgets", "is_clean_up", "owner_id", "question_key"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -258,6 +260,7 @@ def new_template(
     tenant: str | None = None,
     published_ms: int = 0,
     owner_id: str = "",
+    question_key: str = "",
     origin: Origin | None = None,
     expires: Duration | None = None,
     compress: bool = False,
@@ -302,6 +305,7 @@ def new_template(
         "budgets": ",".join(origin.budgets),
         "is_clean_up": origin.is_clean_up or "",
         "owner_id": owner_id,
+        "question_key": question_key,
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress, audience)
 
@@ -411,6 +415,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "is_clean_up": ("z", _check_flag),
     # lua/sessions/lib/session.lua writes this key too.
     "owner_id": ("q", _check_text),
+    "question_key": ("Q", _check_text),
 }
 """Maps each message field to its key in the stored envelope and its validator."""
 _TYPES: Final[dict[object, type]] = {_check_version: int, _check_time: int, _check_flag: bool}

@@ -30,14 +30,16 @@ def owner_of_caller(namespace: str) -> str:
     return "" if claim.session_speaker else claim.owner_id
 
 
-def adopt(owner_id: str, adopted_id: str = "") -> Call[bool]:
+def adopt(owner_id: str, adopted_id: str = "", question: str = "") -> Call[bool]:
     """Lets a task's cancel reach a session or task. Returns whether it is cancelled already."""
-    return Call("tasks/adopt", shard_of(owner_id), (owner_id, adopted_id), bool)
+    return Call("tasks/adopt", shard_of(owner_id), (owner_id, adopted_id, question), bool)
 
 
-async def is_withdrawn(engine: AsyncEngine, claim: MessageClaimLike, task_id: str = "") -> bool:
+async def is_withdrawn(
+    engine: AsyncEngine, claim: MessageClaimLike, task_id: str = "", question: str = ""
+) -> bool:
     """Returns whether a message's owner is cancelled. `task_id` is cancelled with that owner."""
     owner_id = claim.owner_id
     if not is_id(owner_id) or shard_of(owner_id) >= engine.shards:
         return False
-    return await engine.run(adopt(owner_id, task_id))
+    return await engine.run(adopt(owner_id, task_id, question))

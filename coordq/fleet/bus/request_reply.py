@@ -27,6 +27,8 @@ from coordq.fleet.bus.channel import check_channel, mailbox
 from coordq.work.tasks.options.values import to_seconds
 
 TOPIC: Final = "topic:"
+IN_STEP: Final = "step "
+"""The prefix of `Message.question_key` for a question whose answer is stored only with its step."""
 PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded", "budget-exceeded")
 """Error codes that `ask` re-raises unchanged, instead of as a plain AskFailed.
 

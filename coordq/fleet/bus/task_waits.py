@@ -28,6 +28,7 @@ from coordq.fleet.bus.owners import adopt, owner_of_caller
 from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.model import Turn
 from coordq.work.handlers.message_body import plain_body
+from coordq.work.handlers.repeats import position_in_task
 from coordq.work.journal.model import HANDLED, SUCCEEDED, WAIT, Entry
 from coordq.work.replay.errors.final_errors import mark_final
 from coordq.work.replay.identity import framework_call, running_task, sequential_caller
@@ -56,6 +57,8 @@ def ask(  # noqa: PLR0917
         ctx._main_task if ctx._asynchronous else ctx._main_thread
     )
     if not _has_journal(ctx, is_identified=is_in_sequence or bool(key)):
+        if ctx._enclosing and (position := position_in_task(f"ask {to}", plain_body(body))):
+            envelope = envelope | {"question_key": request_reply.IN_STEP + digest(position)}
         return ctx.client.bus.ask(to, body, timeout=timeout, **envelope)
     checkpoints = ctx._checkpoints()
     # Only the content tells the questions of parallel branches apart.
@@ -95,6 +98,8 @@ class _Question:
         self._body = body
         self._limit_s = limit_s
         self._envelope = envelope
+        self._last_wait = ""
+        """The name in the journal of the wait that has given the last error."""
 
     def calls(self, name: str, subject: str, occurrence: int) -> Calls:
         """Yields a wait for the answer, and another one after each that has given an error."""
@@ -108,6 +113,9 @@ class _Question:
             if not number and not (yield ctx._run_on_backend("ask", partial(_is_journaled, wait))):
                 plain = {"timeout": self._limit_s, **self._envelope}
                 return (yield ctx.client.bus.ask(self._to, self._body, **plain))
+            if not number:
+                key = digest(self._seed_of(wait), plain_body(self._body))
+                self._envelope = self._envelope | {"question_key": key}
             question_id = self._id_of(wait)
             wait.name = OWN_SIGNAL.ANSWER + question_id
             collector = request_reply.ReplyCollector(
@@ -117,30 +125,43 @@ class _Question:
                 answer = yield _wait(ctx, wait, partial(self._begin, question_id, error))
             except WaitExpired:
                 error = collector.too_late()
-                continue
-            if answer["kind"] == "last":
-                return answer["body"]
-            error = collector.failed(Reply(question_id, 1, **answer))
+            else:
+                if answer["kind"] == "last":
+                    return answer["body"]
+                error = collector.failed(Reply(question_id, 1, **answer))
+            self._last_wait = f"{WAIT} {wait.id}"
         raise AssertionError
+
+    def _seed_of(self, wait: Suspended, suffix: str = "") -> str:
+        journal = self._ctx._create_run().journal
+        return self._ctx._in_this_round(journal.after_rewinds(wait.id) + suffix)
 
     def _id_of(self, wait: Suspended) -> str:
         ctx = self._ctx
-        journal = ctx._create_run().journal
-        # A retried task asks anew, since its cancel has withdrawn the open questions.
-        seed = f"{journal.after_rewinds(wait.id)} {journal.requeues}"
-        bus = ctx.client.bus
-        return str(bus.derive_id(self._channel, ctx.task_id, ctx._in_this_round(seed)))
+        run = ctx._create_run()
+        # A retried task asks again, since its open questions may have been withdrawn or have
+        # failed. But it takes an answer that has come in the meantime.
+        for retries in range(run.journal.requeues + 1):
+            seed = self._seed_of(wait, f" {retries}")
+            id_ = str(ctx.client.bus.derive_id(self._channel, ctx.task_id, seed))
+            if OWN_SIGNAL.ANSWER + id_ in run.checkpoints.saved.unread_answers:
+                break
+        return id_
+
+    def _has_ended_a_run(self, run: DurableRun, call: WaitCall) -> bool:
+        """Returns whether the last error is from before the current attempt or retry."""
+        failure = run.journal.outcomes.get(self._last_wait)
+        is_before_retry = failure is not None and failure.number < run.journal.requeued_at
+        return is_before_retry or run.journal.was_refused(call.name) or _is_open(run, call.wait)
 
     async def _begin(self, id_: str, error: CoordqError | None, call: WaitCall) -> Entry | None:
         run = call.scope.run
         # Raising the last error here records it only for a handler that catches it and continues.
         # If it ends the attempt instead, the next attempt asks again.
-        if (
-            error is not None
-            and not run.journal.was_refused(call.name)
-            and not _is_open(run, call.wait)
-        ):
+        if error is not None and not self._has_ended_a_run(run, call):
             raise error
+        if call.wait.name in run.checkpoints.saved.unread_answers:
+            return None
         client: AsyncClient = self._ctx._provider(True)  # noqa: FBT003 - as ClientProvider
         if not _is_open(run, call.wait) and not await self._suspends(run, call):
             body = await client.bus.ask(

@@ -483,7 +483,8 @@ class Context[ClientT = AsyncClient]:
         args, budget=20_000, total_timeout=300)`. If it runs out of either, `wait_for` raises
         TaskFailed, which the parent can catch. The tasks and flows that a handler enqueues count
         against its budget too, unless they have their own. A new cap from
-        `coordq retry ID --budget UNITS` continues all tasks that have stopped at the old one.
+        `coordq retry ID --budget UNITS` continues all tasks that have stopped at the old one. The
+        task of a question or a turn continues when the task that waits for it does.
 
         **Listeners.** A message carries the budgets of its sender. The listener's model calls, its
         `spend` and the tasks that it enqueues count against them. Once a budget is used up:
@@ -1655,7 +1656,8 @@ class Context[ClientT = AsyncClient]:
         cancelling its task withdraws the question.
 
         A task is suspended as in `wait_for`, and its replays get the stored answer. If an error
-        ends the attempt, the next one asks again.
+        ends the attempt, the next one asks again. A durable listener then continues its earlier
+        task, and repeats no finished step.
 
         The call waits in memory instead where a suspension could break the handler: in a plain
         listener, inside a step, an asyncio timeout or a lock, in a task that a listener has

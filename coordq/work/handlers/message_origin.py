@@ -17,6 +17,7 @@ _RESERVED: Final = (
     "once",
     "origin",
     "owner_id",
+    "question_key",
     "hops",
     "via",
     "repliers",

@@ -113,6 +113,8 @@ class ParsedJournal:
         """Whether a clean-up step spent units after a budget was already used up."""
         self.requeues = 0
         """The number of times that the task was retried by hand, or with its parent or flow."""
+        self.requeued_at = 0
+        """The number of the journal entry of the last such retry, or 0."""
         self.rewinds = 0
         """The number of times that the task was retried from a step."""
         self.dropped_children: set[str] = set()
@@ -338,6 +340,7 @@ class ParsedJournal:
 
     def _requeue(self) -> None:
         self.requeues += 1
+        self.requeued_at = self.length
         failed = {call for call, entry in self.outcomes.items() if entry.status == FAILED}
         for call in failed - self.handled:
             failure = self.outcomes[call]

@@ -12,9 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, read_json
+from coordq.engine.codes import OWN_SIGNAL
+
+_LAST_REPLY: Final = b'{"kind":"last"'
+"""How lua/bus/reply.lua begins an answer that is not an error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,8 @@ class SavedState(JSONFields):
     """
     answered_waits: Sequence[str] = ()
     """The IDs of the waits that have been answered, but whose answers the handler has not read."""
+    unread_answers: Sequence[str] = ()
+    """The signal names of the successful answers to `ctx.ask` that the handler has not read."""
 
 
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
@@ -54,6 +60,10 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         stopped_wait = read_json(fields["stopped_wait"])
         conditions = stopped_wait.get("conditions", [stopped_wait])
     answered = {one["id"] for one in conditions if "answered_us" in one}
+    signals = {name: value for name, value in fields.items() if name.startswith(OWN_SIGNAL.ANSWER)}
+    for one in conditions:
+        if str(one.get("name")).startswith(OWN_SIGNAL.ANSWER) and one["id"] in answered:
+            signals[one["name"]] = fields.get(f"answer:{one['id']}", b"").removeprefix(b'{"value":')
     return SavedState(
         state=read_json(state),
         completed=hashes.decode().split(),
@@ -64,6 +74,7 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         has_open_waits="wait" in fields,
         unanswered_waits=sorted({one["id"] for one in conditions} - answered),
         answered_waits=sorted(answered),
+        unread_answers=[name for name, value in signals.items() if value.startswith(_LAST_REPLY)],
     )
 
 

@@ -14,7 +14,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
 from coordq.engine.scan import scan_pairs
-from coordq.errors import InvalidOption, TaskNotFound
+from coordq.errors import AskFailed, InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
 from coordq.work.tasks.calls.budgets import Budget, set_cap, update_budget
 from coordq.work.tasks.calls.queries import get_task
@@ -74,13 +74,22 @@ async def set_budget(
     for child in stopped:
         parents[child.id] = await _find_waiting_parent(engine, child)
         parent = failed.get(parents[child.id])
-        if parent and parent.reason == "task-failed":
+        if parent and (parent.reason == "task-failed" or _has_failed_in_ask(parent)):
             stopped.append(failed.pop(parent.id))
+    # The task of a question or a turn continues when the task that waits for it asks again. Until
+    # then its answer would reach nobody.
+    answering = {child.id for child in stopped if child.spec.envelope.keys() & {"reply_to", "turn"}}
     # Requeue children first. Otherwise a parent would see their old failure and fail again.
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
+        if task_id in answering:
+            continue
         answer = (await requeue(engine, [task_id], partial(requeue_tasks, states=DEAD)))[task_id]
         if answer.is_refusal:
             _log.warning("Task %s stays a dead letter: %s.", task_id, describe_refusal(answer))
+
+
+def _has_failed_in_ask(task: Task) -> bool:
+    return (task.error or {}).get("type") == AskFailed.__name__
 
 
 async def _find_waiting_parent(engine: AsyncEngine, task: Task) -> str:
@@ -95,7 +104,7 @@ async def _find_waiting_parent(engine: AsyncEngine, task: Task) -> str:
             if parent.state is not TaskState.SUCCEEDED:
                 break
             task = parent
-    return task.spec.parent
+    return task.spec.parent or task.spec.envelope.get("owner_id", "")
 
 
 async def _failed_descendants(engine: AsyncEngine, owner: Task) -> dict[str, Task]:

@@ -125,10 +125,18 @@ local function begin_conditions(task, wait, earlier)
   local function identity(condition)
     return table.concat({ condition.id, condition.kind, condition.name, condition.key }, '\n')
   end
+  local is_repeated = {}
+  for _, condition in ipairs(wait.conditions) do
+    is_repeated[identity(condition)] = true
+  end
   local deadlines, answers = {}, {}
   for _, old in ipairs(earlier and earlier.conditions or {}) do
-    deadlines[old.id] = old.until_ms
-    if old.answered_us then answers[old.id] = old end
+    -- After a retry, the same call may wait for another signal: the answer to a new question.
+    local is_outdated = old.answered_us and not is_repeated[identity(old)]
+    if not is_outdated then
+      deadlines[old.id] = old.until_ms
+      if old.answered_us then answers[old.id] = old end
+    end
   end
   local conditions = {}
   for _, condition in ipairs(wait.conditions) do

@@ -6,8 +6,7 @@ The task's arguments are the body of the message, and `OPTION.DELIVERY` has the 
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote
+from typing import TYPE_CHECKING, Any, Final
 
 from pydantic_core import from_json
 
@@ -24,6 +23,9 @@ from coordq.work.tasks.options.spec import MessageChain
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
+REPEAT: Final = "repeat"
+"""The field of the envelope with the `id` and `reply_to` of a question that was asked again."""
+
 
 class TaskDelivery:
     """Gives the context of a durable listener what a `MessageClaim` gives that of a plain one."""
@@ -31,12 +33,12 @@ class TaskDelivery:
     def __init__(self, claim: Claim, agent: str) -> None:
         self._claim = claim
         self._agent = agent
-        _, self._group, _, _, self._envelope = claim.spec.delivery.split(",")
+        self._group = claim.spec.delivery.split(",")[1]
 
     @cached_property
     def message(self) -> Message:
         """The message. Its `attempt` is 1, since it is the task that is retried."""
-        fields = from_json(unquote(self._envelope))
+        fields = self._claim.spec.envelope
         arguments = from_json(self._claim.args)
         body = arguments.get(fields["whole"]) if fields["whole"] else arguments
         known = {name: value for name, value in fields.items() if name in Message._fields}
@@ -61,7 +63,8 @@ class TaskDelivery:
                 if not sent.positions:
                     return None
                 sent.complete([(part,)], tuple)
-        call = task_reply(self.message, self._group, self._agent, self._claim.id, body, kind, part)
+        question = self.message._replace(**self._claim.spec.envelope.get(REPEAT, {}))
+        call = task_reply(question, self._group, self._agent, self._claim.id, body, kind, part)
         return None if dry_run.current() else call
 
 
@@ -71,4 +74,6 @@ def task_reply(  # noqa: PLR0917
     """Builds a reply for a durable listener. All runs of its task give parts of the same answer."""
     if message.turn and message.reply_to and kind == "last":
         return answer(message, body, group[1:], delivery=task_id, is_only_answer=True)
-    return reply(message, body, kind=kind, sender=agent, nonce=f"{task_id}/{part}", group=group)
+    # One task may answer several repeats of a question.
+    nonce = f"{task_id}/{part}" + (message.id if message.question_key else "")
+    return reply(message, body, kind=kind, sender=agent, nonce=nonce, group=group)

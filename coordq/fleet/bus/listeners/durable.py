@@ -31,6 +31,7 @@ from coordq.errors import (
     TaskNotFound,
 )
 from coordq.fleet.bus.calls.receive import EVENTS
+from coordq.fleet.bus.listeners import asked_again
 from coordq.fleet.bus.listeners.delivery_task import task_reply
 from coordq.fleet.bus.model import given_fields
 from coordq.fleet.bus.owners import is_withdrawn
@@ -65,7 +66,6 @@ REPLACED: Final = "its listener was renamed or is no longer durable, and gets th
 RESULT_TTL_S: Final = 86_400
 """The default `result_ttl`. It has a minimum too, since a consumer has yet to send the result."""
 _NOT_STORED: Final = ("body", "clock", "audience", "attempt", "details", "other_readings")
-_UNSUCCESSFUL: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED})
 _TEMPORARY: Final = (RedisFull, RedisUnreachable, ReadOnly, BlobStoreUnavailable)
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -102,7 +102,8 @@ class DurableListeners:
             task = await self._read(task_id)
             if task_id and task is None:  # It may have run, so it must not start again.
                 return await self._give_up(claim, task_id, "failed", "has been deleted")
-            if task is not None and not await self._is_replaced(task, claim, group):
+            has_answer = task is not None and not asked_again.has_lost_answer(task, claim)
+            if task and has_answer and not await self._is_replaced(task, claim, group):
                 return await self._follow(task, claim)
             body = _valid_body(claim) if claim.listener.durable else None
             return None if body is None else await self._start(claim, body)
@@ -145,25 +146,41 @@ class DurableListeners:
         # Each event about one of the listener's own tasks would cause further events.
         if is_event and message.body.get("name") == claim.listener.task_name:
             return DeliveryAction(SETTLEMENT.ACK)
+        if action := await self._continue(claim):
+            return action
         request = await blobs.store_args(self._engine, _task_request(claim, body, self._builder))
         if message.turn and not claim.entry.received.task_id:
             # If the turn has a task already, its session was resumed. Continue from its steps.
             await self._engine.run(
-                requeue_tasks([request.id], states=_UNSUCCESSFUL, on_full="force")
+                requeue_tasks([request.id], states=asked_again.UNSUCCESSFUL, on_full="force")
             )
         result = await operations.enqueue(self._engine, request)
         if is_event:  # Events share their stream entries, have no order and need no reply.
             return DeliveryAction(SETTLEMENT.ACK)
-        await is_withdrawn(self._engine, claim, result.id)  # If so, this cancels the task.
+        question = asked_again.question_of(claim)
+        await is_withdrawn(self._engine, claim, result.id, question)  # If so, it cancels the task.
         if result.created and not message.turn:
             return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, result.id)
         if task := await self._read(result.id):
             return await self._follow(task, claim)
         return await self._give_up(claim, result.id, "failed", "has been deleted")
 
+    async def _continue(self, claim: MessageClaim) -> DeliveryAction | None:
+        """Gives a repeated question to its earlier task. Returns None if it needs a new one."""
+        task = await self._read(await asked_again.find_task(self._engine, claim))
+        if task is not None and task.cancel_requested and not task.state.ended:
+            return DeliveryAction(SETTLEMENT.RETURN, RETRY_MS)
+        if task is None or not await asked_again.continue_task(self._engine, task, claim):
+            return None
+        await is_withdrawn(self._engine, claim, task.id)
+        task = await self._read(task.id)
+        return task and await self._follow(task, claim)
+
     async def _follow(self, task: Task, claim: MessageClaim) -> DeliveryAction:
         if not task.state.ended:
-            return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, task.id)
+            is_borrowed = asked_again.is_borrowed(task, claim)
+            check_ms = min(CHECK_MS, asked_again.poll_ms(claim)) if is_borrowed else CHECK_MS
+            return DeliveryAction(SETTLEMENT.AWAIT_TASK, check_ms, task.id)
         if task.state is not TaskState.SUCCEEDED:
             error = task.error or {}
             text = f"{error.get('type')}: {error.get('message')}"
@@ -219,7 +236,7 @@ def _task_request(claim: MessageClaim, body: bytes, builder: TaskBuilder) -> Tas
     template = builder.template(name, fill_keys(name, arguments, options))
 
     envelope = given_fields(message, without=_NOT_STORED)
-    place = f"{claim.shard},{received.group},{received.place},{received.entry_id}"
+    place = asked_again.place_of(claim)
     delivery = f"{place},{quote(to_json({**envelope, 'whole': whole}))}"
     origin = Origin.of(claim)
     template = template.with_budgets(origin.budgets).caused_by(origin)
