@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.number_validation import is_whole
+from coordq.base.wording import pluralize
 from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound
 from coordq.fleet.spawner.fleet_file import WORKERS_MAX
 from coordq.fleet.spawner.managed_process import LATE_S, ManagedProcess, ProcessPhase
@@ -209,7 +210,7 @@ class CommandHandler:
             self._interrupt(group)
             group.drained = True
             group.drain()
-            await report(f"{group.name}: {len(group.processes)} to end")
+            await report(_stopping(group))
         for group in groups:
             await self._wait_until_settled(group, 0)
         return "drained: " + ", ".join(group.name for group in groups)
@@ -217,7 +218,7 @@ class CommandHandler:
     async def _down(self, report: ReportProgress) -> str:
         self.end("requested through Redis")
         for group in self.groups.values():
-            await report(f"{group.name}: {len(group.processes)} to end")
+            await report(_stopping(group))
         groups = self.groups.values()
         await self.changes.wait_until(lambda: not any(group.processes for group in groups))
         return "down"
@@ -249,7 +250,7 @@ class CommandHandler:
         old = list(group.processes)
         for process in old:
             process.drain()
-        await report(f"{group.name}: {len(old)} to end")
+        await report(_stopping(group))
         await self._wait_for_exit(group, old)
         group.resize(group.wanted)
         await self._wait_until_settled(group, group.wanted)
@@ -327,3 +328,9 @@ def _check_size(group: WorkerGroup, size: int) -> None:
             "to allow it.",
             group=group.name,
         )
+
+
+def _stopping(group: WorkerGroup) -> str:
+    if not group.processes:
+        return f"{group.name}: no process is running"
+    return f"{group.name}: waiting for {pluralize(len(group.processes), 'process')} to stop"

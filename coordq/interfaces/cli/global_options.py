@@ -63,7 +63,7 @@ class GlobalOptions:
     consensus: str | None = None
     """The value of --consensus, for commands that use `consensus_option`."""
     may_be_first_use: bool = False
-    """Whether the command creates a plan or an agent, and so may be a namespace's first use."""
+    """Whether the command needs no worker, and so may be a namespace's first use."""
     _client: Client | None = None
 
     @property

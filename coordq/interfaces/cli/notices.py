@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from threading import Event
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from coordq.base.terminal import printable
 from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_arguments import parse_value
@@ -65,7 +66,7 @@ def explaining_wait(
                 notice = explain(client, subject)
                 if notice and notice.cause != last_cause and not done.is_set():
                     last_cause = notice.cause
-                    print_text(f"coordq: waiting for {subject}: {notice.text}", err=True)
+                    print_text(f"coordq: waiting for {subject}: {in_lines(notice.text)}", err=True)
 
     thread = BackgroundTasks.start_thread(watch)
     try:
@@ -73,6 +74,11 @@ def explaining_wait(
     finally:
         done.set()
         thread.join(1.0)
+
+
+def in_lines(why: str) -> str:
+    """Formats the text of `tasks.why`, with a line for each other task that it explains."""
+    return re.sub(r" (?=Task \w{22} \(\S+\): )", "\n  ", printable(why))
 
 
 def why_task_waits(client: Client, task_id: str) -> WaitNotice | None:

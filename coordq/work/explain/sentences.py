@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
+from itertools import groupby
 from typing import Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import closest, join_names, one_line, pluralize
-from coordq.engine.codes import CRASHES, END_NOTICE, WAITS_FOR
+from coordq.engine.codes import CRASHES, END_NOTICE, OWN_SIGNAL, WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.journal.model import RETRYING, StepRecord
 from coordq.work.journal.timeline import list_steps
+from coordq.work.journal.model import RETRYING, StepRecord, name_question
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
@@ -737,14 +738,26 @@ def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
     return parse_object(fields.get("wait", b"{}"))
 
 
+def _describe_several(task: Task, conditions: Sequence[Mapping[str, Any]]) -> str:
+    """Joins the alternatives of `ctx.wait_first` with "or", and parallel waits with "and"."""
+    questions = [one for one in conditions if str(one.get("name")).startswith(OWN_SIGNAL.ANSWER)]
+    causes = {}
+    if len(questions) > 1:
+        names = join_names([name_question(str(one.get("key"))) for one in questions], SHOWN_MAX)
+        causes[f"for the answers to {len(questions)} questions ({names})"] = ""
+        conditions = [one for one in conditions if one not in questions]
+    causes |= {_describe_wait(task, one): one.get("id", "") for one in conditions}
+    shown = list(causes.items())
+    if len(shown) > SHOWN_MAX:
+        shown[SHOWN_MAX:] = [(f"for {len(shown) - SHOWN_MAX} more", shown[SHOWN_MAX][1])]
+    calls = groupby(shown, key=lambda cause: cause[1])
+    return ", and ".join(", or ".join(text for text, _ in call) for _, call in calls)
+
+
 def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
     match wait.get("kind"):
         case "first":
-            causes = [_describe_wait(task, other) for other in open_conditions(wait)]
-            causes = list(dict.fromkeys(causes))
-            if len(causes) > SHOWN_MAX:
-                causes[SHOWN_MAX:] = [f"for {len(causes) - SHOWN_MAX} more"]
-            return ", or ".join(causes)
+            return _describe_several(task, open_conditions(wait))
         case "approval":
             request = f" --request {wait['request']}" if wait.get("request") else ""
             key = f" of {wait['key']!r}" if wait.get("key") else ""

@@ -5,6 +5,7 @@ A "call" is a step, spawn or wait made by a handler. Most entries record the out
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypedDict
@@ -12,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 from pydantic_core import from_json, to_json
 
 from coordq.base.json_fields import JSONFields
+from coordq.engine.codes import OWN_SIGNAL
 from coordq.work.journal.summary import StepSummary
 from coordq.work.tasks.model import step_name
 
@@ -53,6 +55,8 @@ REFUSED: Final = "refused"
 CANCELLED: Final = "cancelled"
 
 _SEND_BYTES: Final = 150
+_QUESTION: Final = f"signal {OWN_SIGNAL.ANSWER}"
+"""How the ID of a wait begins if `ctx.ask` has made it."""
 _WAIT_NOUNS: Final = {
     "approval": "approval",
     "signal": "signal",
@@ -231,6 +235,12 @@ def read_wait_id(wait_id: str) -> WaitId:
     return WaitId(kind, name, occurrence)
 
 
+def name_question(key: str) -> str:
+    """Returns "to 'billing'" for the key that `ctx.ask` has chosen, or else the key in quotes."""
+    chosen = re.fullmatch(r"ask (\S+)( [0-9a-f]+)?", key)
+    return f"to {chosen[1]!r}" if chosen else repr(key)
+
+
 def describe_call(call: str) -> str:
     """Returns a readable description of an `Entry.call`, such as "the approval 'refund'"."""
     kind, _, call_id = call.partition(" ")
@@ -240,7 +250,11 @@ def describe_call(call: str) -> str:
         return f"the child {call_id!r}"
     wait_kind, name, occurrence = read_wait_id(call_id)
     words = ["the", _WAIT_NOUNS.get(wait_kind, "wait")]
-    if name:
+    if call_id.startswith(_QUESTION):
+        first_name = re.sub(r" again \d+$", "", name)
+        words = ["the question" if first_name == name else "the repeated question"]
+        words.append(name_question(first_name))
+    elif name:
         words.append(repr(name))
     if occurrence != "1":
         words.append(f"number {occurrence}")
@@ -264,6 +278,8 @@ def describe_answer(entry: Entry) -> str:
         return f" (approved by {by})"
     if entry.is_timeout:
         return " (timed out)"
+    if entry.id.startswith(_QUESTION):
+        return " (failed)" if outcome["value"]["kind"] == "error" else " (answered)"
     is_signal = outcome.get("kind", read_wait_id(entry.id).kind) == "signal"
     return " (received)" if is_signal else ""
 

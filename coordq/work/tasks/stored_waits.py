@@ -79,7 +79,8 @@ def open_conditions(wait: Mapping[str, Any]) -> list[Mapping[str, Any]]:
         return [wait]
     unanswered = [one for one in conditions if isinstance(one, dict) and "answered_us" not in one]
     others = [condition for condition in unanswered if condition.get("kind") != "tasks"]
-    tasks = [{"kind": "tasks", "ids": [task_id]} for task_id in wait.get("ids", ())]
+    calls = {one.get("name"): one.get("id") for one in unanswered}
+    tasks = [{"kind": "tasks", "ids": [one], "id": calls.get(one)} for one in wait.get("ids", ())]
     return [*others, *tasks]
 
 

@@ -70,10 +70,22 @@ def read_page(page: str) -> str:
 def cells(page: str, library: str) -> list[Cell]:
     """One side of each row."""
     table = read_page(page).split("## Row by row")[1].split("\n## ")[0]
+    if page == "CELERY":
+        return _snippets(table, library)
     rows = [line[2:-2].split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
     side = 2 if library == "coordq" else 1
     assert len(rows) >= 10
     return [Cell(row[0], [one.strip("`") for one in row[side].split("<br>")]) for row in rows]
+
+
+def _snippets(section: str, library: str) -> list[Cell]:
+    """One side of each block of code. An indented line belongs to the line before it."""
+    blocks = re.findall(
+        r"(?s)\*\*([^\n]+)\*\*\n\n```\w+\n# Celery\n(.*?)\n\n# coordq\n(.*?)\n```", section
+    )
+    side = 2 if library == "coordq" else 1
+    assert len(blocks) >= 10
+    return [Cell(block[0], re.split(r"\n(?! )", block[side])) for block in blocks]
 
 
 class ShellLine(ProcessTree):

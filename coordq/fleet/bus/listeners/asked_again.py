@@ -58,7 +58,7 @@ def is_borrowed(task: Task, claim: MessageClaim) -> bool:
 
 
 def has_lost_answer(task: Task, claim: MessageClaim) -> bool:
-    """Returns whether a task may have answered with `ctx.reply`, which went to an earlier message."""
+    """Returns whether a task may have sent its answer to an earlier message, with `ctx.reply`."""
     return task.state is TaskState.SUCCEEDED and task.result is None and is_borrowed(task, claim)
 
 

@@ -174,7 +174,7 @@ class DurableListeners:
             return None
         await is_withdrawn(self._engine, claim, task.id)
         task = await self._read(task.id)
-        return task and await self._follow(task, claim)
+        return await self._follow(task, claim) if task else None
 
     async def _follow(self, task: Task, claim: MessageClaim) -> DeliveryAction:
         if not task.state.ended:

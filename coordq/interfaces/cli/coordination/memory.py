@@ -130,7 +130,7 @@ def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any)
 @click.argument("entry_id", metavar="ID")
 def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
     """Show a memory entry, whichever storage tier it is in."""
-    entry = cli.client.memory.get(entry_id)
+    entry = _memory_of(cli).get(entry_id)
     if cli.json:
         print_json(entry)
         return
@@ -192,7 +192,7 @@ def memory_import(cli: GlobalOptions, *, file: str) -> None:
 
     If FILE is -, it is read from stdin.
     """
-    counts = cli.client.memory.import_(read_lines(input_source(file)))
+    counts = _memory_of(cli).import_(read_lines(input_source(file)))
     cli.print(counts, ", ".join(f"{count:,} {name}" for name, count in counts.items()))
 
 
@@ -213,11 +213,11 @@ def memory_forget(
         raise click.UsageError("Give either ids or --scope.")
     if scope is not None:
         confirm(f"Forget all entries of the scope {check_scope(scope)}?", yes=yes)
-        count = cli.client.memory.using(memory_namespace).forget_scope(scope)
+        count = _memory_of(cli).using(memory_namespace).forget_scope(scope)
         cli.print({"scope": scope, "count": count}, f"entries forgotten in {scope}: {count:,}")
         return
     checked = list(dict.fromkeys(map(check_forgettable_id, ids)))
-    forgotten = [entry_id for entry_id in checked if cli.client.memory.forget(entry_id)]
+    forgotten = [entry_id for entry_id in checked if _memory_of(cli).forget(entry_id)]
     cli.print({"forgotten": forgotten}, *(f"forgot {entry_id}" for entry_id in forgotten))
     if missing := [entry_id for entry_id in checked if entry_id not in forgotten]:
         raise NotFound(
@@ -231,7 +231,7 @@ def memory_forget(
 @_namespace_option
 def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
     """Count the entries by tier, type, scope and namespace, and show the cold store."""
-    memory = cli.client.memory.using(memory_namespace)
+    memory = _memory_of(cli).using(memory_namespace)
     counts = {"scopes": memory.scopes(), "namespaces": memory.namespaces()}
     cli.print_fields(memory.stats().to_json() | counts, _stats_fields)
 
@@ -247,9 +247,14 @@ def _stats_value(value: object) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
+def _memory_of(cli: GlobalOptions) -> MemoryAPI:
+    cli.may_be_first_use = True  # The memory needs no worker.
+    return cli.client.memory
+
+
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
     """Returns a `MemoryAPI` configured from the options, and the remaining options."""
     arguments = given_options(options, tag="tags", tier="tiers", memory_namespace="namespace")
     names = ("namespace", "me", "team", "tenant", "embedder")
     view = {name: arguments.pop(name, None) for name in names}
-    return cli.client.memory.using(**view), arguments
+    return _memory_of(cli).using(**view), arguments

@@ -121,7 +121,7 @@ def _suspended(event: Event) -> str:
         "approval": "an approval",
         "signal": describe_own_signal(name) or f"the signal {name!r}",
         "time": "its time",
-        "first": "the first of several things",
+        "first": "several things",
     }
     return f"waits for {reasons.get(kind, event.detail or 'something')}, without using a slot"
 

@@ -239,6 +239,7 @@ class ChildMain:
             self._handle(message)
         if not self._stopping.is_set():
             _log.warning("the parent process has died: releasing all claims")
+            self._parts.executor.shutdown_cause = "the main process of its worker had died"
         self._drain.is_orphan = True
         self._stopping.set()
         self._closing.set()

@@ -12,6 +12,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, SyncContext, TaskHandle
 from coordq.errors import BudgetExceeded, TaskFailed
 from coordq.testing import InProcessWorker
+from coordq.work.journal._sync.api import describe_answers
 from coordq.work.tasks.audit._sync.api import Audit
 from tests.waiting import wait_until
 
@@ -32,7 +33,7 @@ async def pay(ctx: Context, what: str) -> None:
 async def work(ctx: Context, body: str) -> str | None:
     for what in STEPS[ctx.agent]:
         await ctx.step("think", pay, ctx, what)
-    if body == f"{ctx.agent} waits":
+    if body in {f"{ctx.agent} waits", "all wait"}:
         await ctx.wait_approval("answer")
     if body == "reply":
         await ctx.reply(ctx.agent)
@@ -70,8 +71,7 @@ async def answer(ctx: Context, body: str) -> str:
         ctx.spend(100)
         await ctx.publish("plain.spent", 100)
     else:
-        while "plain" in broken:
-            await asyncio.sleep(0.01)
+        await asyncio.to_thread(wait_until, lambda: "plain" not in broken)
         paid.append("plain")
     return "plain"
 
@@ -269,3 +269,25 @@ def test_a_retry_after_a_cancel_continues_the_listener(team: Client) -> None:
     team.tasks.approve(request.task_id)
     assert handle.result(30) == ["ann"]
     assert paid == STEPS["ann"]
+
+
+def test_questions_are_described_as_questions(
+    team: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    handle = ask_all.options(budget=150).enqueue(team, ["ann"])
+    fails(handle, "budget")
+    team.tasks.retry(handle.id, budget=5000)
+    handle.result(30)
+
+    assert describe_answers(team.engine, handle.id) == [
+        "the question to 'ann' (failed)",
+        "the repeated question to 'ann' (answered)",
+    ]
+    assert "Traceback" not in caplog.text
+
+
+def test_why_says_that_a_task_needs_all_its_answers(team: Client) -> None:
+    handle = ask_all.enqueue(team, ["ann", "bob"], "all wait")
+
+    expected = "for the answers to 2 questions (to 'ann', to 'bob')."
+    wait_until(lambda: expected in team.tasks.why(handle.id), what="the suspension")

@@ -21,6 +21,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import (
     explaining_missing_task,
     explaining_wait,
+    in_lines,
     reject_flow_id,
     why_task_waits,
 )
@@ -382,7 +383,7 @@ def why_command(cli: GlobalOptions, *, task_id: str) -> None:
     A flow's ID is accepted too.
     """
     reason = cli.client.tasks.why(task_id)
-    cli.print({"id": task_id, "why": reason}, printable(reason))
+    cli.print({"id": task_id, "why": reason}, in_lines(reason))
 
 
 @click.command("logs", cls=CLICommand)

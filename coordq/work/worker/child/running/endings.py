@@ -292,6 +292,8 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
     logger = logging.getLogger(TASK_LOGGER)
     logger.addFilter(logs.add_trace_fields)
     logger.addFilter(logs.mask_record)
+    # A used-up budget is no fault in the code, and its message says what to do.
+    has_traceback = frames and level > logging.INFO and error["reason"] != "budget-exceeded"
     logger.log(
         level,
         "%s failed %s, %s: %s%s",
@@ -300,6 +302,6 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         consequence,
         printable(f"{error['type']}: {error['message']}"),
         hint,
-        exc_info=error.exc_info if frames and level > logging.INFO else None,
+        exc_info=error.exc_info if has_traceback else None,
         extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
     )
