@@ -21,6 +21,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters.calls import DEAD, describe_refusal, requeue_tasks
 from coordq.work.tasks.dead_letters.requeue import requeue
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options.spec import envelope_of
 
 _log = logging.getLogger("coordq.tasks")
 
@@ -78,7 +79,9 @@ async def set_budget(
             stopped.append(failed.pop(parent.id))
     # The task of a question or a turn continues when the task that waits for it asks again. Until
     # then its answer would reach nobody.
-    answering = {child.id for child in stopped if child.spec.envelope.keys() & {"reply_to", "turn"}}
+    answering = {
+        child.id for child in stopped if envelope_of(child.spec).keys() & {"reply_to", "turn"}
+    }
     # Requeue children first. Otherwise a parent would see their old failure and fail again.
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
         if task_id in answering:
@@ -104,7 +107,7 @@ async def _find_waiting_parent(engine: AsyncEngine, task: Task) -> str:
             if parent.state is not TaskState.SUCCEEDED:
                 break
             task = parent
-    return task.spec.parent or task.spec.envelope.get("owner_id", "")
+    return task.spec.parent or envelope_of(task.spec).get("owner_id", "")
 
 
 async def _failed_descendants(engine: AsyncEngine, owner: Task) -> dict[str, Task]:

@@ -21,6 +21,7 @@ from coordq.fleet.bus.request_reply import IN_STEP
 from coordq.work.journal.rewind.api import read_advice
 from coordq.work.tasks.dead_letters.calls import requeue_tasks
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options.spec import envelope_of
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
@@ -80,7 +81,7 @@ async def continue_task(engine: AsyncEngine, task: Task, claim: MessageClaim) ->
     if await read_advice(engine, task.id):  # A retry would only replay the error.
         return False
     # The handler keeps its `ctx.message`. Only its replies and its end go to the new message.
-    envelope = task.spec.envelope | {REPEAT: {"id": message.id, "reply_to": message.reply_to}}
+    envelope = envelope_of(task.spec) | {REPEAT: {"id": message.id, "reply_to": message.reply_to}}
     changes = {task.id: f"{OPTION.DELIVERY}={place_of(claim)},{quote(to_json(envelope))}"}
     call = requeue_tasks([task.id], states=UNSUCCESSFUL, on_full="force", changes=changes)
     (answer,) = await engine.run(call)

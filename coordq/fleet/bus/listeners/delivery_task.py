@@ -18,7 +18,7 @@ from coordq.fleet.bus.model import Message, dump
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.sessions.calls import answer
 from coordq.work.handlers.repeats import outgoing, position_in_task
-from coordq.work.tasks.options.spec import MessageChain
+from coordq.work.tasks.options.spec import MessageChain, envelope_of
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
@@ -38,7 +38,7 @@ class TaskDelivery:
     @cached_property
     def message(self) -> Message:
         """The message. Its `attempt` is 1, since it is the task that is retried."""
-        fields = self._claim.spec.envelope
+        fields = envelope_of(self._claim.spec)
         arguments = from_json(self._claim.args)
         body = arguments.get(fields["whole"]) if fields["whole"] else arguments
         known = {name: value for name, value in fields.items() if name in Message._fields}
@@ -63,7 +63,7 @@ class TaskDelivery:
                 if not sent.positions:
                     return None
                 sent.complete([(part,)], tuple)
-        question = self.message._replace(**self._claim.spec.envelope.get(REPEAT, {}))
+        question = self.message._replace(**envelope_of(self._claim.spec).get(REPEAT, {}))
         call = task_reply(question, self._group, self._agent, self._claim.id, body, kind, part)
         return None if dry_run.current() else call
 

@@ -163,11 +163,6 @@ class TaskSpec:
         """
         return self.job or self.flow or task_id
 
-    @property
-    def envelope(self) -> dict[str, Any]:
-        """The fields of the message in `delivery`, or {} for any other task."""
-        return read_json(unquote(self.delivery.rpartition(",")[2])) if self.delivery else {}
-
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
         return self.inherited_budgets + (() if self.budget is None else (task_id,))
@@ -385,3 +380,8 @@ def _backoff(token: str | None) -> Backoff | None:
     from coordq.work.tasks.options.backoff import decode_backoff
 
     return decode_backoff(token)
+
+
+def envelope_of(spec: TaskSpec) -> dict[str, Any]:
+    """Returns the fields of a durable listener's message, or {} for any other task."""
+    return read_json(unquote(spec.delivery.rpartition(",")[2])) if spec.delivery else {}

@@ -383,7 +383,7 @@ def why_command(cli: GlobalOptions, *, task_id: str) -> None:
     A flow's ID is accepted too.
     """
     reason = cli.client.tasks.why(task_id)
-    cli.print({"id": task_id, "why": reason}, in_lines(reason))
+    cli.print({"id": task_id, "why": reason}, *in_lines(reason))
 
 
 @click.command("logs", cls=CLICommand)
