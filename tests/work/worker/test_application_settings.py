@@ -369,5 +369,6 @@ def test_a_command_says_that_it_has_fallen_back_to_an_unused_redis(first_use: st
             assert says("list", "--json")
             assert not says("show", "0" * 22, "--json")
             assert not says("list", "--url", "embedded://")
+            assert not says("memory", "list")
         assert not says(*words)
         assert not says("list")

@@ -291,3 +291,25 @@ def test_why_says_that_a_task_needs_all_its_answers(team: Client) -> None:
 
     expected = "for the answers to 2 questions (to 'ann', to 'bob')."
     wait_until(lambda: expected in team.tasks.why(handle.id), what="the suspension")
+
+
+def test_a_retry_drops_an_error_that_the_lead_has_not_read(url: str) -> None:
+    """Both errors come while the lead has no worker, and the first one ends its run."""
+    paid.clear()
+    broken.update({"ann 1", "bob 1"})
+    with coordq.connect(url) as client:
+        with InProcessWorker(client, ann, bob):
+            pass
+        with InProcessWorker(client, lead):
+            handle = ask_all.enqueue(client, ["ann", "bob"])
+            wait_until(lambda: handle.describe().state == "suspended", what="the questions")
+        with InProcessWorker(client, ann, bob):
+            wait_until(lambda: not any(one.lag for one in client.bus.groups()), what="both errors")
+        broken.clear()
+        with InProcessWorker(client, lead, ann, bob):
+            fails(handle, "the model is down")
+
+            client.tasks.retry(handle.id)
+
+            assert handle.result(30) == ["ann", "bob"]
+    assert sorted(paid) == STEPS["ann"] + STEPS["bob"]
