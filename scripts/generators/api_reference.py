@@ -17,8 +17,8 @@ import griffe
 from coordq.work.tasks.options.table import OPTIONS
 from generators.markdown import escaped, fenced, item, joined, listed, prose, slug
 from generators.public_names import (
-    Entry,
-    Page,
+    PublicName,
+    APIPage,
     all_members,
     api_pages,
     definitions_in,
@@ -46,14 +46,14 @@ after another module. Some classes cannot be imported, since you only get them f
 # -- links ---------------------------------------------------------------------------------------
 
 
-class Place(NamedTuple):
+class SectionPlace(NamedTuple):
     """The section that describes a definition."""
 
-    entry: Entry
+    entry: PublicName
     link: str
 
 
-def heading_of(entry: Entry, page: Page) -> str:
+def heading_of(entry: PublicName, page: APIPage) -> str:
     """Returns the heading of an entry, which must give it an anchor of its own.
 
     A name that an earlier module of the page also has gets its module, as in `http.create_app`. And
@@ -72,13 +72,13 @@ def heading_of(entry: Entry, page: Page) -> str:
 
 
 @functools.cache
-def places() -> dict[str, Place]:
+def places() -> dict[str, SectionPlace]:
     """Maps the path of each definition to its first section."""
-    found: dict[str, Place] = {}
+    found: dict[str, SectionPlace] = {}
     for file, page in api_pages().items():
         for entry in page.entries:
             link = f"{file}.md#{slug(heading_of(entry, page))}"
-            found.setdefault(entry.definition.path, Place(entry, link))
+            found.setdefault(entry.definition.path, SectionPlace(entry, link))
     return found
 
 
@@ -317,7 +317,7 @@ def is_error(kind: Any) -> bool:
     return bool(kind.module.path == "coordq.errors")
 
 
-def entry_parts(entry: Entry, page: Page, level: int) -> Iterator[str]:
+def entry_parts(entry: PublicName, page: APIPage, level: int) -> Iterator[str]:
     """Yields the section of a name."""
     definition = entry.definition
     yield f"{'#' * level} {heading_of(entry, page)}"
@@ -337,7 +337,7 @@ def entry_parts(entry: Entry, page: Page, level: int) -> Iterator[str]:
             yield f"It is an alias of `{source_of(definition.value)}`."
 
 
-def page_text(file: str, page: Page) -> str:
+def page_text(file: str, page: APIPage) -> str:
     """Returns a page. If it has several modules, their names are one level below them."""
     has_modules = sum(entry.definition.is_module for entry in page.entries) > 1
     parts = [] if page.entries[0].name == page.title else [f"# {page.title}"]

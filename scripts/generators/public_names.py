@@ -110,7 +110,7 @@ INTERNAL_CLASSES: Final = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class PublicName:
     """A name that has a section."""
 
     name: str
@@ -122,11 +122,11 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class APIPage:
     """A page in docs/reference/api."""
 
     title: str
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[PublicName] = field(default_factory=list)
 
 
 @functools.cache
@@ -207,9 +207,9 @@ def sync_name(name: str) -> str:
     return re.sub(r"^Async|_async$|^a(?=run_)", "", name)
 
 
-def exported_pages() -> dict[str, Page]:
+def exported_pages() -> dict[str, APIPage]:
     """Returns the pages with the names of `coordq`. An async form follows its sync form."""
-    pages = {page: Page(title) for page, (title, _) in EXPORTED_PAGES.items()}
+    pages = {page: APIPage(title) for page, (title, _) in EXPORTED_PAGES.items()}
     names = [name for name, member in package().members.items() if member.is_alias]
     for name in sorted(names, key=lambda name: (sync_name(name), name != sync_name(name))):
         definition = find(f"coordq.{name}")
@@ -219,41 +219,43 @@ def exported_pages() -> dict[str, Page]:
                 for page, (_, modules) in EXPORTED_PAGES.items()
                 if definition.path.startswith(modules)
             )
-            pages[next(fitting, "client")].entries.append(Entry(name, definition, f"coordq.{name}"))
+            pages[next(fitting, "client")].entries.append(
+                PublicName(name, definition, f"coordq.{name}")
+            )
     return pages
 
 
-def client_pages() -> dict[str, Page]:
+def client_pages() -> dict[str, APIPage]:
     """Returns a page for each `client.<api>`."""
     pages = {}
     for name, path in features.CLIENT_ATTRIBUTES.items():
         parent, _, rest = path.rpartition(".")
         api = find(f"{parent}._sync.{rest.replace(':Async', '.')}")
-        pages[name] = Page(f"client.{name}", [Entry(f"client.{name}", api)])
+        pages[name] = APIPage(f"client.{name}", [PublicName(f"client.{name}", api)])
     return pages
 
 
-def module_entries(path: str, names: str) -> Iterator[Entry]:
+def module_entries(path: str, names: str) -> Iterator[PublicName]:
     """Yields a module, and then its public names."""
     module = find(path)
-    yield Entry(path, module, path)
+    yield PublicName(path, module, path)
     errors = [name for name in module.classes if path == "coordq.errors" and name[0].isupper()]
     for name in names.split() or module.exports or errors:
-        yield Entry(name, find(f"{path}.{name}"), f"{path}.{name}")
+        yield PublicName(name, find(f"{path}.{name}"), f"{path}.{name}")
 
 
-def module_pages() -> dict[str, Page]:
+def module_pages() -> dict[str, APIPage]:
     """Returns the pages whose names are imported from other modules than `coordq`."""
     pages = {}
     for page, (title, modules) in MODULE_PAGES.items():
-        pages[page] = Page(title)
+        pages[page] = APIPage(title)
         for module, names in modules.items():
             pages[page].entries.extend(module_entries(f"coordq.{module}", names))
     return pages
 
 
 @functools.cache
-def api_pages() -> dict[str, Page]:
+def api_pages() -> dict[str, APIPage]:
     """Returns all pages. A class that is returned but not exported is on the first that uses it."""
     pages = client_pages() | exported_pages() | module_pages()
     shown = {entry.definition.path for page in pages.values() for entry in page.entries}
@@ -263,5 +265,5 @@ def api_pages() -> dict[str, Page]:
                 is_left_out = kind.name in INTERNAL_CLASSES or kind.name.startswith(("Async", "_"))
                 if kind.path not in shown and not is_left_out:
                     shown.add(kind.path)
-                    page.entries.append(Entry(NESTED_APIS.get(kind.name, kind.name), kind))
+                    page.entries.append(PublicName(NESTED_APIS.get(kind.name, kind.name), kind))
     return pages

@@ -17,8 +17,8 @@ from coordq.base.wording import closest, join_names, one_line, pluralize
 from coordq.engine.codes import CRASHES, END_NOTICE, OWN_SIGNAL, WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.journal.timeline import list_steps
 from coordq.work.journal.model import RETRYING, StepRecord, name_question
+from coordq.work.journal.timeline import list_steps
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition

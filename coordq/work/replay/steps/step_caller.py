@@ -52,7 +52,7 @@ class StepCaller[ClientT]:
     - A background step that is still running at a checkpoint. Await it before the checkpoint.
     - The order of a set, such as the `done` of `asyncio.wait`. Loop over your own list.
     - The order of `as_completed` over coroutines that share a semaphore. Wrap each coroutine in
-      `asyncio.create_task`.
+      an asyncio task.
     - Which of several threads ends first. Use `pool.map`, or put the whole race into one step.
     - The order of branches that spend more than a minute between their steps. Put the slow work
       into a step.

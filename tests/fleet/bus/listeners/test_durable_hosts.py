@@ -69,7 +69,7 @@ async def run(ctx: coordq.Context):
 
 @clerk.on(durable=True)
 def answer(ctx: coordq.SyncContext, body: str):
-    with Path("ledger").open("a") as ledger:
+    with Path(__file__).with_name("ledger").open("a") as ledger:
         ledger.write(body)
     ctx.sleep(1)
     return "done"
