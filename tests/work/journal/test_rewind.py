@@ -531,3 +531,35 @@ def test_a_cancel_after_a_rewind_reaches_the_child_of_a_kept_step(app: App) -> N
     app.tasks.cancel(task_id)
 
     app.wait(children[0], "cancelled")
+
+
+@pytest.mark.parametrize("from_step", ["quote", "rate"])
+def test_a_later_step_is_dropped_although_a_branch_ran_beside_it(app: App, from_step: str) -> None:
+    """`pay` begins before the first branch does, so its entry does not name what it follows."""
+
+    async def body(ctx: Context) -> int:
+        price = await ctx.step("quote", app.step, ctx, "rate")
+        log = asyncio.ensure_future(ctx.step("log", asyncio.sleep, 0.01))
+        paid: int = await ctx.step("pay", asyncio.sleep, 0.01, price)
+        await log
+        return paid
+
+    task_id = app.start(body, "succeeded")
+
+    assert app.tasks.preview_retry(task_id, from_step=from_step).kept_steps == ()
+    assert app.rewind(task_id, from_step) == 2
+
+
+def test_a_parallel_step_that_needed_two_attempts_is_kept(app: App) -> None:
+    async def pay(ctx: Context) -> None:
+        if ctx.attempt == 1:
+            raise coordq.Retry(after=0.3)
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(
+            ctx.step.options(max_attempts=2)("pay", pay, ctx), ctx.step("check", int)
+        )
+
+    task_id = app.start(body, "succeeded")
+
+    assert app.tasks.preview_retry(task_id, from_step="check").kept_steps == ("pay",)

@@ -200,13 +200,28 @@ def _is_beside(journal: ParsedJournal, entry: Entry, step: Entry) -> bool:
         return False
     if entry.parent and not step.id.startswith(f"{entry.parent}/"):
         return False  # The step around it decides.
+    if attempts := journal.retries.get(entry.call):
+        entry = attempts[min(attempts)]  # The first attempt tells when the handler made the call.
     if not entry.parallel:
         return False
     if entry.after:
         received = journal.outcomes.get(entry.after)
         return received is not None and received.number < step.number
-    # The first calls of a run have no `after`, even if the run has begun at a later checkpoint.
+    # No call has an `after` until the run's first branch, even if it follows `step` directly.
+    if _has_run_alone(journal, step, entry.parent):
+        return False
+    # The time decides, since the run may have begun at a later checkpoint.
     return entry.ended_ms - entry.duration_ms < step.ended_ms + _TOGETHER_MS
+
+
+def _has_run_alone(journal: ParsedJournal, step: Entry, parent: str) -> bool:
+    """Returns whether `step`, or the step around it, was the only open call in `parent`."""
+    while step.parent != parent:
+        outer = journal.outcomes.get(f"{STEP} {step.parent}")
+        if outer is None:
+            return False
+        step = outer
+    return not step.parallel
 
 
 def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
