@@ -163,6 +163,11 @@ def complete_outcome(ctx: Context, outcome: TaskOutcome) -> None:
             outcome.has_clean_up = True
 
 
+def sent_answer(ctx: Context) -> bytes:
+    """Returns what a durable listener has answered to a task with `ctx.reply`, as JSON, or b""."""
+    return ctx._delivery.answer if ctx._delivery else b""
+
+
 def stop_reason(ctx: Context) -> Suspended | None:
     """Returns the wait that has ended the run, even if the handler caught it and continued."""
     return None if ctx._run is None else ctx._run.ended_by

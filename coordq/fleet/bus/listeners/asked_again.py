@@ -58,11 +58,6 @@ def is_borrowed(task: Task, claim: MessageClaim) -> bool:
     return bool(claim.message.question_key) and not is_own
 
 
-def has_lost_answer(task: Task, claim: MessageClaim) -> bool:
-    """Returns whether a task may have sent its answer to an earlier message, with `ctx.reply`."""
-    return task.state is TaskState.SUCCEEDED and task.result is None and is_borrowed(task, claim)
-
-
 def poll_ms(claim: MessageClaim) -> int:
     """Returns when to look at a borrowed task again: after a tenth of the time waited so far."""
     return max(POLL_MIN_MS, int(clock.redis_now_ms() - claim.message.sent_ms) // 10)
@@ -75,7 +70,7 @@ async def continue_task(engine: AsyncEngine, task: Task, claim: MessageClaim) ->
         return True
     if task.state is TaskState.SUCCEEDED:
         # A step may have failed because of the answer, so its next attempt needs a new one.
-        return not (message.question_key.startswith(IN_STEP) or has_lost_answer(task, claim))
+        return not message.question_key.startswith(IN_STEP)
     if task.state not in UNSUCCESSFUL:
         return True
     if await read_advice(engine, task.id):  # A retry would only replay the error.

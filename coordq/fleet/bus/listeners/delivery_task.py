@@ -34,6 +34,8 @@ class TaskDelivery:
         self._claim = claim
         self._agent = agent
         self._group = claim.spec.delivery.split(",")[1]
+        self.answer = b""
+        """The JSON of the final reply to a task's question, which that task may ask again."""
 
     @cached_property
     def message(self) -> Message:
@@ -63,6 +65,8 @@ class TaskDelivery:
                 if not sent.positions:
                     return None
                 sent.complete([(part,)], tuple)
+        elif self.message.question_key:
+            self.answer = self.answer or dump(body)
         question = self.message._replace(**envelope_of(self._claim.spec).get(REPEAT, {}))
         call = task_reply(question, self._group, self._agent, self._claim.id, body, kind, part)
         return None if dry_run.current() else call

@@ -102,8 +102,7 @@ class DurableListeners:
             task = await self._read(task_id)
             if task_id and task is None:  # It may have run, so it must not start again.
                 return await self._give_up(claim, task_id, "failed", "has been deleted")
-            has_answer = task is not None and not asked_again.has_lost_answer(task, claim)
-            if task and has_answer and not await self._is_replaced(task, claim, group):
+            if task is not None and not await self._is_replaced(task, claim, group):
                 return await self._follow(task, claim)
             body = _valid_body(claim) if claim.listener.durable else None
             return None if body is None else await self._start(claim, body)

@@ -17,6 +17,7 @@ from coordq.work.tasks.audit._sync.api import Audit
 from tests.waiting import wait_until
 
 lead, ann, bob, middle, plain = map(Agent, ["lead", "ann", "bob", "middle", "plain"])
+clerk = Agent("clerk")
 paid: list[str] = []
 broken: set[str] = set()
 caught: list[str] = []
@@ -38,7 +39,7 @@ async def work(ctx: Context, body: str) -> str | None:
     if body == "reply":
         await ctx.reply(ctx.agent)
         return None
-    return ctx.agent
+    return None if body == "no result" else ctx.agent
 
 
 async def speak(ctx: Context, body: str) -> None:
@@ -48,6 +49,19 @@ async def speak(ctx: Context, body: str) -> None:
 for agent in (ann, bob):
     agent.on(kind="ask", durable=True)(work)
     agent.on(kind="your-turn", durable=True)(speak)
+
+
+@clerk.on(durable=True)
+def work_in_thread(ctx: SyncContext, body: str) -> None:
+    def pay_in_thread(what: str) -> None:
+        if what in broken:
+            raise coordq.Reject("the model is down")
+        paid.append(what)
+
+    for what in STEPS["ann"]:
+        ctx.step("think", pay_in_thread, what)
+    if body == "reply":
+        ctx.reply("ann")
 
 
 @middle.task
@@ -122,7 +136,7 @@ def team(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
     for log in (paid, broken, caught):
         log.clear()
     with coordq.connect(f"{url}&shards={request.param}") as client:
-        with InProcessWorker(client, lead, ann, bob, middle, plain):
+        with InProcessWorker(client, lead, ann, bob, middle, plain, clerk):
             yield client
         assert Audit(client.engine).run().findings == []
 
@@ -313,3 +327,22 @@ def test_a_retry_drops_an_error_that_the_lead_has_not_read(url: str) -> None:
 
             assert handle.result(30) == ["ann", "bob"]
     assert sorted(paid) == STEPS["ann"] + STEPS["bob"]
+
+
+@pytest.mark.parametrize(("body", "answer"), [("no result", None), ("reply", "ann")])
+@pytest.mark.parametrize("to", ["ann", "clerk"])
+def test_a_listener_that_returns_nothing_does_not_run_twice(
+    team: Client, to: str, body: str, answer: str | None
+) -> None:
+    broken.add("ann 1")
+    handle = ask_all.enqueue(team, [to], body)
+    fails(handle, "the model is down")
+    broken.clear()
+    (failed,) = [task for task in team.tasks.list(state="failed") if task.id != handle.id]
+    team.tasks.retry(failed.id)
+    wait_until(lambda: team.tasks.get(failed.id).state == "succeeded", what="the listener")
+
+    team.tasks.retry(handle.id)
+
+    assert handle.result(30) == [answer]
+    assert paid == STEPS["ann"]

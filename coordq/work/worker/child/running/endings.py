@@ -74,6 +74,9 @@ class RunEndings:
     def succeeded(self, run: Execution, value: Any) -> TaskOutcome:
         """Returns the outcome that stores a result."""
         body = run.handler.dump_result(value)
+        if value is None and run.ctx is not None:
+            # A repeat of a question is answered with the result of the listener's task.
+            body = run_control.sent_answer(run.ctx) or body
         max_bytes = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
         if len(body) > max_bytes:
             raise outcomes.result_too_large(run.handler, len(body), max_bytes)
