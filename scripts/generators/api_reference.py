@@ -17,8 +17,8 @@ import griffe
 from coordq.work.tasks.options.table import OPTIONS
 from generators.markdown import escaped, fenced, item, joined, listed, prose, slug
 from generators.public_names import (
-    PublicName,
     APIPage,
+    PublicName,
     all_members,
     api_pages,
     definitions_in,

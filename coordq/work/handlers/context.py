@@ -1538,12 +1538,17 @@ class Context[ClientT = AsyncClient]:
                 the reply is what the handler returns.
 
         Raises:
-            InvalidInput: The message does not expect a reply (`invalid-message`).
+            InvalidInput: The message does not expect a reply, or a durable listener sends its last
+                reply to a task from inside a step (`invalid-message`).
             PayloadTooLarge: The value is too large.
         """
         delivery = self._message_source()
         if delivery is None:
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
+        if last and self._enclosing and self._delivery and delivery.message.question_key:
+            # A replay skips the step, so a task that repeats its question would get no answer.
+            message = "Call ctx.reply outside the step, or return the answer from the listener."
+            raise InvalidInput(message, code="invalid-message")
         how = "last" if last else "part"
         if not self._asynchronous and not self._is_around_sync_handler():
             call = delivery.reply(body, how)

@@ -31,6 +31,10 @@ async def pay(ctx: Context, what: str) -> None:
     ctx.spend(100)
 
 
+async def reply(ctx: Context) -> None:
+    await ctx.reply(ctx.agent)
+
+
 async def work(ctx: Context, body: str) -> str | None:
     for what in STEPS[ctx.agent]:
         await ctx.step("think", pay, ctx, what)
@@ -39,6 +43,8 @@ async def work(ctx: Context, body: str) -> str | None:
     if body == "reply":
         await ctx.reply(ctx.agent)
         return None
+    if body == "reply in a step":
+        await ctx.step.options(max_attempts=1)("reply", reply, ctx)
     return None if body == "no result" else ctx.agent
 
 
@@ -346,3 +352,8 @@ def test_a_listener_that_returns_nothing_does_not_run_twice(
 
     assert handle.result(30) == [answer]
     assert paid == STEPS["ann"]
+
+
+def test_the_answer_to_a_task_cannot_be_sent_inside_a_step(team: Client) -> None:
+    """A replay would skip the step, and then answer a repeated question with None."""
+    fails(ask_all.enqueue(team, ["ann"], "reply in a step"), "outside the step")
