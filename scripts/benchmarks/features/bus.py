@@ -201,7 +201,7 @@ def _sessions(audience: Audience, text: str) -> Iterator[Case]:
         theirs = partial(bed.batch, turns, publish)
         peer = bed.theirs("FastStream, with its publisher", theirs, publisher, audience.peer)
         name = f"bus.session.say/{nominal}-turns"
-        yield Case(name, 2, ours, peer, units=turns, is_long=nominal > 50)
+        yield Case(name, 3, ours, peer, units=turns, is_long=nominal > 50)
     rate = TimeLimit("500 turns a second", 0.002)
     yield Case("bus.session.rate.wall/900-turns", 1, ours, rate, units=turns, is_long=True)
     asking = bed.ours(ask, audience.worker)

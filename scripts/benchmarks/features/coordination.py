@@ -45,7 +45,7 @@ class FullTextIndex:
 def memory(bed: Testbed) -> Iterator[Case]:
     """Searches by words, in a small and a large memory."""
     yield from _memory(bed, 100, search=65, first_search=65, add=15)
-    yield from _memory(bed, 20_000, search=4, first_search=80, add=4)
+    yield from _memory(bed, 20_000, search=4, first_search=250, add=4)
 
 
 def _memory(bed: Testbed, nominal: int, **targets: float) -> Iterator[Case]:

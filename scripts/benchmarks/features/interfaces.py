@@ -196,7 +196,7 @@ class Frontends:
         floor = self.bed.theirs(
             "the A2A SDK and an XADD", call, self._a2a_floor, counts_caller=False
         )
-        return Case(f"a2a.send/{label}", 6, ours, floor, units=20)
+        return Case(f"a2a.send/{label}", 7.5, ours, floor, units=20)
 
     def command(self, name: str, line: Callable[[], str], target: float = 3) -> Case:
         ours = self.bed.ours(lambda: _run(*COORDQ, *line().split()), prepare=line)

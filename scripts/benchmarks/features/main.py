@@ -3,7 +3,8 @@
 A row shows the CPU time of one operation, which is the sum over the caller, the workers or servers,
 and Redis. A floor does the same work with plain commands. Rows with `.wall` in their names are
 times on the clock. `reads` is how often Redis read from a socket, which is about the number of
-round trips, and `commands` includes those inside scripts.
+round trips, and `commands` includes those inside scripts. A target leaves room for the noise of a
+shared machine, so a miss means that a feature has become slower.
 
 A full run takes about seven minutes, and needs Linux and scripts/install/dev. The first run
 installs the peers, FastStream and BullMQ for Python.

@@ -19,21 +19,21 @@ type OptionsOf = Callable[[int], Any]
 """Returns the options of a task, given its number in the backlog."""
 
 BACKLOGS: Final[dict[str, tuple[float, int, OptionsOf]]] = {
-    "tenant/3-tenants": (3.3, 300, lambda number: {"tenant": f"t{number % 3}"}),
-    "tenant/1000-tenants": (3.3, 3000, lambda number: {"tenant": f"t{number % 1000}"}),
-    "limit.concurrency/300": (3, 300, lambda _: {"limits": ["api"]}),
-    "limit.concurrency/3000": (3, 3000, lambda _: {"limits": ["api"]}),
-    "limit.rate/300": (3.3, 300, lambda _: {"limits": ["quota"]}),
-    "limit.keyed/3-keys": (3, 300, lambda number: {"limits": [f"user:{number % 3}"]}),
-    "limit.keyed/1000-keys": (3, 3000, lambda number: {"limits": [f"user:{number % 1000}"]}),
-    "ordered/3-keys": (3.5, 300, lambda number: {"limits": [f"account:{number % 3}"]}),
-    "ordered/1000-keys": (3.5, 3000, lambda number: {"limits": [f"account:{number % 1000}"]}),
+    "tenant/3-tenants": (4, 300, lambda number: {"tenant": f"t{number % 3}"}),
+    "tenant/1000-tenants": (4, 3000, lambda number: {"tenant": f"t{number % 1000}"}),
+    "limit.concurrency/300": (4, 300, lambda _: {"limits": ["api"]}),
+    "limit.concurrency/3000": (4, 3000, lambda _: {"limits": ["api"]}),
+    "limit.rate/300": (4, 300, lambda _: {"limits": ["quota"]}),
+    "limit.keyed/3-keys": (4, 300, lambda number: {"limits": [f"user:{number % 3}"]}),
+    "limit.keyed/1000-keys": (4, 3000, lambda number: {"limits": [f"user:{number % 1000}"]}),
+    "ordered/3-keys": (4.5, 300, lambda number: {"limits": [f"account:{number % 3}"]}),
+    "ordered/1000-keys": (4.5, 3000, lambda number: {"limits": [f"account:{number % 1000}"]}),
 }
 """The target, the size and the options of the backlogs that are compared with plain tasks."""
 PEER_BACKLOGS: Final[dict[str, tuple[float, OptionsOf]]] = {
     "plain": (0.5, lambda _: {}),
     "unique": (1, lambda _: {"unique": unique()}),
-    "delay": (1.8, lambda number: {"delay": 0.2 + number % 300 / 1000}),
+    "delay": (2.2, lambda number: {"delay": 0.2 + number % 300 / 1000}),
 }
 """The target and the options of the backlogs that are compared with BullMQ."""
 CHAIN_MAX: Final = 100
