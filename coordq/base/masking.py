@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping
-from functools import cache
 from typing import Any, Final
 from urllib.parse import quote, quote_plus, unquote
 
@@ -105,8 +104,15 @@ def mask_keywords(call: str) -> str:
 
 def find_secrets(value: Any, secret_names: Collection[str] = ()) -> Iterator[tuple[str, str]]:
     """Yields the field name and the string value of each secret in a JSON value."""
-    # Cached, because the rows of a list usually have the same field names.
-    is_secret = cache(lambda name: is_secret_name(name, secret_names))
+    # The rows of a list usually have the same field names. `functools.cache` takes longer to set up
+    # than small arguments take to search.
+    known: dict[object, bool] = {}
+
+    def is_secret(name: object) -> bool:
+        if name not in known:
+            known[name] = is_secret_name(name, secret_names)
+        return known[name]
+
     stack: list[tuple[str, Any]] = [("", value)]
     seen = set()
     while stack:
@@ -144,6 +150,8 @@ def secret_texts(value: Any, secret_names: Collection[str] = ()) -> list[str]:
     often indents lines or shows them separately.
     """
     found = sorted({text for _, text in find_secrets(value, secret_names)}, key=len, reverse=True)
+    if not found:
+        return []
     secrets = found[:SEARCHED_MAX]
     lines = {line.strip() for text in secrets for line in text.splitlines()}
     longest_lines = sorted(lines, key=len, reverse=True)[:SEARCHED_MAX]
