@@ -6,6 +6,7 @@ Nothing here reads Redis: `api.py` collects the facts and joins the sentences. F
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from itertools import groupby
@@ -44,6 +45,8 @@ _ADVICE: Final = {
 }
 SHOWN_MAX: Final = 5
 """The maximum number of tasks or steps that an explanation lists."""
+_GENERATED_PART: Final = re.compile(r"\[[\w.-]{12,}\]")
+"""A hash or call ID in the key of an agent's step, which has no row to name it before it starts."""
 
 
 class Obstacle(Enum):
@@ -200,7 +203,8 @@ def explain_waiting_steps(waits: Mapping[str, LimitWait]) -> str:
         allows = f", which allows {view.limit.describe()}" if view.limit is not None else ""
         position = f"it is number {wait.position + 1} of {view.waiting} that wait there"
         when = _when_limit_allows(wait)
-        text += f" Step {key!r} waits for limit {view.limiter!r}{allows}: {position}; {when}."
+        name = _GENERATED_PART.sub("", key)
+        text += f" Step {name!r} waits for limit {view.limiter!r}{allows}: {position}; {when}."
     return text
 
 

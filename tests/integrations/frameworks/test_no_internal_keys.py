@@ -16,6 +16,7 @@ from coordq import Agent, Backoff, Client, Context, current_context
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.errors import TaskFailed
+from coordq.integrations.any_agent import durable_models
 from coordq.interfaces.dashboard import create_app
 from coordq.testing import InProcessWorker
 from dashboard import sample
@@ -108,3 +109,24 @@ def test_no_page_shows_an_internal_key(
     assert {f"/tasks/show?id={one}" for one in (*ids, waiting)} <= pages.keys()
     assert "tool refund/look-up" in pages[f"/tasks/show?id={ids[-1]}"]
     assert not {at: leaks for at, text in pages.items() if (leaks := INTERNAL.findall(text))}
+
+
+def test_a_model_call_that_waits_for_a_limit_is_named_by_its_model(
+    client: Client, provider: LocalProvider
+) -> None:
+    openai = pytest.importorskip("openai")
+    asker = Agent("asker")
+
+    @asker.task
+    async def ask() -> None:
+        async with openai.AsyncOpenAI(base_url=provider.url, api_key="none") as sdk:
+            with durable_models(limits=["never-set"]):
+                await sdk.chat.completions.create(
+                    model="gpt-5", messages=[{"role": "user", "content": "Hello"}]
+                )
+
+    with InProcessWorker(client, asker):
+        task_id = ask.enqueue(client).id
+        why = wait_until(lambda: "waits for limit" in (text := client.tasks.why(task_id)) and text)
+
+    assert "Step 'model gpt-5' waits for limit 'never-set'" in why
