@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.servers import Server
-from tests.upgrade.recording import RECORDINGS, SETTINGS, pinned_commit
-from tests.upgrade.versions import PRESENT, check_out
+from tests.upgrade.recording import SETTINGS
+from tests.upgrade.releases import LAST_RELEASE
+from tests.upgrade.versions import check_out
 
 
 @pytest.fixture
@@ -19,7 +20,5 @@ def server(new_server: Callable[..., Server]) -> Server:
 
 @pytest.fixture
 def pinned(tmp_path: Path) -> Path:
-    """The source of the last release. Until one is recorded, the present source stands in."""
-    if not RECORDINGS:
-        return PRESENT
-    return check_out(pinned_commit(), tmp_path / "pinned")
+    """The source of the last release."""
+    return check_out(LAST_RELEASE, tmp_path / "pinned")

@@ -26,14 +26,11 @@ import redis
 
 import coordq
 from tests.servers import Server
-from tests.upgrade.versions import PRESENT, Deployment, git
+from tests.upgrade.releases import FOLDER
+from tests.upgrade.versions import PRESENT, Deployment
 from tests.waiting import wait_until
 
-FOLDER: Final = Path(__file__).with_name("recordings")
-RECORDINGS: Final = sorted(
-    FOLDER.glob("*.zip"), key=lambda path: [int(number) for number in path.stem.split(".")]
-)
-"""From the oldest version to the newest."""
+RECORDINGS: Final = sorted(FOLDER.glob("*[0-9].zip"))
 COMMANDS: Final = "commands.jsonl"
 RECORDED_AT: Final = "recorded_at"
 SETTINGS: Final = {"appendonly": "yes", "aof-use-rdb-preamble": "no"}
@@ -44,16 +41,6 @@ _TIME: Final = re.compile(r"(?<![0-9a-v])(?P<seconds>\d{10})(?P<fraction>\d{3}|\
 """Milliseconds or microseconds since 1970, unless the digits are part of an id."""
 _NEAR_S: Final = 60 * 86_400
 """A number that is further than this from the time of the recording is no time."""
-
-
-def pinned_commit() -> str:
-    """Returns the commit that has made the newest recording."""
-    is_shallow = git("rev-parse", "--is-shallow-repository").strip() == b"true"
-    assert not is_shallow, "the history is incomplete: run git fetch --unshallow"
-    version = RECORDINGS[-1].stem
-    commit = git("log", "-1", "--format=%H", "--", str(FOLDER / f"{version}.zip"))
-    assert commit, f"no recording of version {version} has been committed"
-    return commit.decode().strip()
 
 
 def load(recording: Path, deployment: Deployment) -> None:

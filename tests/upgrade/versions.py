@@ -15,6 +15,7 @@ from typing import Final, Self
 
 from coordq.base.process_table import signal_session
 from tests.servers import Server, dying_with_parent
+from tests.upgrade.releases import COMMITS
 
 PRESENT: Final = Path(__file__).parents[2]
 """A version is a folder with the source of coordq. This is the checkout."""
@@ -29,9 +30,11 @@ def git(*arguments: str) -> bytes:
     return subprocess.run(["git", *arguments], cwd=PRESENT, capture_output=True, check=True).stdout
 
 
-def check_out(commit: str, folder: Path) -> Path:
-    """Returns a folder with the source and the application of a commit."""
-    archive = git("archive", commit, *SOURCE, MARKER, APPLICATION)
+def check_out(release: str, folder: Path, *paths: str) -> Path:
+    """Returns a folder with some paths of a release, by default its source and its application."""
+    is_shallow = git("rev-parse", "--is-shallow-repository").strip() == b"true"
+    assert not is_shallow, "the history is incomplete: run git fetch --unshallow"
+    archive = git("archive", COMMITS[release], *(paths or (*SOURCE, MARKER, APPLICATION)))
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
     return folder
