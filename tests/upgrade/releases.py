@@ -14,7 +14,9 @@ LAST_RELEASE: Final = list(COMMITS)[-1]
 
 FOLDER: Final = Path(__file__).with_name("recordings")
 CHECKSUMS: Final = {
+    "0.4.0-stores.zip": "4d43fb4aa69ed20813653057d5d20ac58a5576a897fda374ee5ee046e8678c74",
     "0.4.0.zip": "0ecbccbc89f519365f0046ae3f29bcec49ff147e8ed14394a6dc45d65d38eb9c",
+    "0.5.0-stores.zip": "b3b437c0c9b9936b99bdeefc82534f69259d3a686244deb548b8c7f53bfd48ac",
     "0.5.0.zip": "bd22ad040a468fa22dbb6df386350f1ca746133cd23613a4c29a0b6522b3ca48",
 }
 """The SHA-256 of each recording in FOLDER."""

@@ -21,4 +21,4 @@ def test_each_release_has_a_full_hash_and_its_recordings() -> None:
     assert {"0.4.0", "0.5.0"} <= COMMITS.keys()
     for release, commit in COMMITS.items():
         assert re.fullmatch("[0-9a-f]{40}", commit)
-        assert f"{release}.zip" in CHECKSUMS
+        assert {f"{release}.zip", f"{release}-stores.zip"} <= CHECKSUMS.keys()
