@@ -22,4 +22,5 @@ if __name__ == "__main__":
             print(delivery.message.sender, "published", delivery.body)
             delivery.ack()
         print("A cup costs", client.bus.ask("billing", "cup", timeout=60))
-        print("Billing was asked for", [copy.message.body for copy in client.bus.recent("billing")])
+        recent = [copy.message for copy in client.bus.recent("billing")]
+        print("Billing was asked for", [one.body for one in recent if one.kind == "ask"])
