@@ -12,6 +12,7 @@ import os
 import pty
 import re
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,14 +20,23 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+import pytest
+
 from coordq.base.process_table import signal_session
+from tests.coordination.consensus.stores import require_etcd
+from tests.replicas import Trio
+from tests.servers import Server
 from tests.waiting import wait_until
 
 PATIENCE_S: Final = 120
 _END: Final = b"<end of output>"
 _SERVER: Final = re.compile(r"\b(?:coordq|uvicorn|flask) ")
 _READY: Final = re.compile(r"serves:|judge \S+ is ready|supervisor \S+ started|http://|etcd://")
-_HINT: Final = re.compile(r"^coordq: (?:waiting for |Redis \S+, namespace ).*\n", re.MULTILINE)
+_HINT: Final = re.compile(
+    r"^coordq: waiting for .*\n(?:Task \w{22} \(\S+\): .*\n)*"  # with the tasks that it waits for
+    r"|^coordq: Redis \S+, namespace .*\n",
+    re.MULTILINE,
+)
 """These depend on the speed of the machine, or on its settings."""
 _VARYING: Final = re.compile(
     r"\b[0-9a-v]{22}\b"  # ids
@@ -57,10 +67,26 @@ def matches(expected: str, printed: str) -> bool:
     return bool(re.fullmatch(".*".join(map(re.escape, expected.split("..."))), printed))
 
 
+def server_for(session: str, shared: Server, request: pytest.FixtureRequest) -> Server:
+    """Returns the Redis for a session, or skips the test if the session needs something missing."""
+    for name in " ".join(re.findall(r"^#! needs (.*)", session, re.MULTILINE)).split():
+        if name == "etcd":
+            require_etcd()
+        elif not shutil.which(name):
+            pytest.importorskip(name, reason=f"there is no module or program {name}")
+    if "#! replicas\n" in session:
+        trio = Trio(shared.binary).start()
+        request.addfinalizer(trio.close)
+        return trio.master
+    return shared
+
+
 class Shell:
     """A bash in a folder. All that it has started ends with the `with` block."""
 
     def __init__(self, folder: Path, url: str) -> None:
+        self.exit_code = 0
+        """Of the last command."""
         self._logs: list[Path] = []
         self._folder = folder
         self._terminal, screen = pty.openpty()
@@ -110,10 +136,11 @@ class Shell:
 
     def _send(self, line: str) -> str:
         assert self._bash.stdin
-        self._bash.stdin.write(b"{ %s\n} </dev/null; printf '%s'\n" % (line.encode(), _END))
+        self._bash.stdin.write(b"{ %s\n} </dev/null; printf '%%03d%s' $?\n" % (line.encode(), _END))
         printed = b""
         while _END not in printed:
             assert select.select([self._terminal], [], [], PATIENCE_S)[0], (line, printed)
             printed += os.read(self._terminal, 65536)
         text = printed.partition(_END)[0].decode()
+        text, self.exit_code = text[:-3], int(text[-3:])
         return _HINT.sub("", re.sub(r" *\r", "", re.sub(r"\x1b\[[\d;?]*\w", "", text)))

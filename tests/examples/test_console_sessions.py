@@ -6,16 +6,13 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.coordination.consensus.stores import require_etcd
-from tests.examples.console import Shell, matches, parse
+from tests.examples.console import Shell, matches, parse, server_for
 from tests.pages import DOCS
-from tests.replicas import Trio
 from tests.servers import Server
 
 pytestmark = pytest.mark.integration
@@ -33,15 +30,7 @@ def test_session(
 ) -> None:
     """It runs in a copy of its folder, on an empty Redis."""
     text = session.read_text()
-    for name in " ".join(re.findall(r"^#! needs (.*)", text, re.MULTILINE)).split():
-        if name == "etcd":
-            require_etcd()
-        elif not shutil.which(name):
-            pytest.importorskip(name, reason=f"there is no module or program {name}")
-    if "#! replicas\n" in text:
-        trio = Trio(redis_server.binary).start()
-        request.addfinalizer(trio.close)
-        redis_server = trio.master
+    redis_server = server_for(text, redis_server, request)
     redis_server.ask("FLUSHALL")
     recorded = text.partition("$ ")[0]
 
