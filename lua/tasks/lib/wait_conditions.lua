@@ -132,7 +132,8 @@ local function begin_conditions(task, wait, earlier)
   local deadlines, answers = {}, {}
   for _, old in ipairs(earlier and earlier.conditions or {}) do
     -- After a retry, the same call may wait for another signal: the answer to a new question.
-    local is_outdated = old.answered_us and not is_repeated[identity(old)]
+    local is_question = string.sub(old.name, 1, #OWN_SIGNAL.ANSWER) == OWN_SIGNAL.ANSWER
+    local is_outdated = is_question and old.answered_us and not is_repeated[identity(old)]
     if not is_outdated then
       deadlines[old.id] = old.until_ms
       if old.answered_us then answers[old.id] = old end
