@@ -119,25 +119,32 @@ local function replace_conditions(task, wait, conditions)
   save_checkpoint(task, 'wait', cjson.encode(wait))
 end
 
--- Stores a new wait. If a condition was also part of the task's `earlier` wait, the condition keeps
--- its deadline. It also keeps any signal or approval decision that has already arrived.
-local function begin_conditions(task, wait, earlier)
-  local function identity(condition)
-    return table.concat({ condition.id, condition.kind, condition.name, condition.key }, '\n')
-  end
-  local is_repeated = {}
+local function identity(condition)
+  return table.concat({ condition.id, condition.kind, condition.name, condition.key }, '\n')
+end
+
+-- Returns the conditions in `earlier`, without the answers to questions for which `wait` no longer
+-- waits. After a retry, the same call asks a new question.
+local function without_outdated_answers(earlier, wait)
+  local is_repeated, kept = {}, {}
   for _, condition in ipairs(wait.conditions) do
     is_repeated[identity(condition)] = true
   end
-  local deadlines, answers = {}, {}
-  for _, old in ipairs(earlier and earlier.conditions or {}) do
-    -- After a retry, the same call may wait for another signal: the answer to a new question.
+  for _, old in ipairs(earlier) do
     local is_question = string.sub(old.name, 1, #OWN_SIGNAL.ANSWER) == OWN_SIGNAL.ANSWER
     local is_outdated = is_question and old.answered_us and not is_repeated[identity(old)]
-    if not is_outdated then
-      deadlines[old.id] = old.until_ms
-      if old.answered_us then answers[old.id] = old end
-    end
+    if not is_outdated then kept[#kept + 1] = old end
+  end
+  return kept
+end
+
+-- Stores a new wait. If a condition was also part of the task's `earlier` wait, the condition keeps
+-- its deadline. It also keeps any signal or approval decision that has already arrived.
+local function begin_conditions(task, wait, earlier)
+  local deadlines, answers = {}, {}
+  for _, old in ipairs(earlier and without_outdated_answers(earlier.conditions, wait) or {}) do
+    deadlines[old.id] = old.until_ms
+    if old.answered_us then answers[old.id] = old end
   end
   local conditions = {}
   for _, condition in ipairs(wait.conditions) do
