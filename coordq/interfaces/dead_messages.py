@@ -14,7 +14,7 @@ COUNTED_MAX: Final = 500
 """How many dead letters are read. Beyond that, the counts are lower bounds."""
 
 
-class DeadCount(NamedTuple):
+class DeadMessageCount(NamedTuple):
     """The dead letters that a group has now."""
 
     amount: int
@@ -26,7 +26,7 @@ class DeadCount(NamedTuple):
 
 def count_dead_messages(
     groups: Sequence[GroupView], list_letters: Callable[..., list[DeadMessage]]
-) -> dict[str, DeadCount]:
+) -> dict[str, DeadMessageCount]:
     """Returns the counts by group. `list_letters` is `bus.dead_letters.list`, or a cache of it."""
     # A group's own counter also includes the messages that were requeued or deleted since.
     had_any = {group.name for group in groups if group.counters.get("dead")}
@@ -34,5 +34,6 @@ def count_dead_messages(
     amounts = Counter(letter.group for letter in letters)
     is_cut = len(letters) == COUNTED_MAX
     return {
-        one.name: DeadCount(amounts[one.name], is_cut and one.name in had_any) for one in groups
+        one.name: DeadMessageCount(amounts[one.name], is_cut and one.name in had_any)
+        for one in groups
     }

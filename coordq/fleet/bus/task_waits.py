@@ -148,7 +148,7 @@ class _Question:
                 break
         return id_
 
-    def _has_ended_a_run(self, run: DurableRun, call: WaitCall) -> bool:
+    def _is_last_error_outdated(self, run: DurableRun, call: WaitCall) -> bool:
         """Returns whether the last error is from before the current attempt or retry."""
         failure = run.journal.outcomes.get(self._last_wait)
         is_before_retry = failure is not None and failure.number < run.journal.requeued_at
@@ -158,7 +158,7 @@ class _Question:
         run = call.scope.run
         # Raising the last error here records it only for a handler that catches it and continues.
         # If it ends the attempt instead, the next attempt asks again.
-        if error is not None and not self._has_ended_a_run(run, call):
+        if error is not None and not self._is_last_error_outdated(run, call):
             raise error
         if call.wait.name in run.checkpoints.saved.unread_answers:
             return None

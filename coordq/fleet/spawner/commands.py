@@ -210,7 +210,7 @@ class CommandHandler:
             self._interrupt(group)
             group.drained = True
             group.drain()
-            await report(_stopping(group))
+            await report(_describe_stopping(group))
         for group in groups:
             await self._wait_until_settled(group, 0)
         return "drained: " + ", ".join(group.name for group in groups)
@@ -218,7 +218,7 @@ class CommandHandler:
     async def _down(self, report: ReportProgress) -> str:
         self.end("requested through Redis")
         for group in self.groups.values():
-            await report(_stopping(group))
+            await report(_describe_stopping(group))
         groups = self.groups.values()
         await self.changes.wait_until(lambda: not any(group.processes for group in groups))
         return "down"
@@ -250,7 +250,7 @@ class CommandHandler:
         old = list(group.processes)
         for process in old:
             process.drain()
-        await report(_stopping(group))
+        await report(_describe_stopping(group))
         await self._wait_for_exit(group, old)
         group.resize(group.wanted)
         await self._wait_until_settled(group, group.wanted)
@@ -330,7 +330,7 @@ def _check_size(group: WorkerGroup, size: int) -> None:
         )
 
 
-def _stopping(group: WorkerGroup) -> str:
+def _describe_stopping(group: WorkerGroup) -> str:
     if not group.processes:
         return f"{group.name}: no process is running"
     return f"{group.name}: waiting for {pluralize(len(group.processes), 'process')} to stop"

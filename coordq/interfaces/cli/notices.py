@@ -66,7 +66,9 @@ def explaining_wait(
                 notice = explain(client, subject)
                 if notice and notice.cause != last_cause and not done.is_set():
                     last_cause = notice.cause
-                    print_text(*in_lines(f"coordq: waiting for {subject}: {notice.text}"), err=True)
+                    print_text(
+                        *split_by_task(f"coordq: waiting for {subject}: {notice.text}"), err=True
+                    )
 
     thread = BackgroundTasks.start_thread(watch)
     try:
@@ -76,7 +78,7 @@ def explaining_wait(
         thread.join(1.0)
 
 
-def in_lines(why: str) -> list[str]:
+def split_by_task(why: str) -> list[str]:
     """Splits the text of `tasks.why`, with a line for each other task that it explains."""
     return re.split(r" (?=Task \w{22} \(\S+\): )", printable(why))
 

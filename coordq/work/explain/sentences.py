@@ -186,7 +186,7 @@ def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
     text = ""
     for row in retrying[:SHOWN_MAX]:
         step, step_id = row.step, row.step_id
-        name = row.label if row.is_of_agent else step_name(step_id)
+        name = row.label if row.has_generated_key else step_name(step_id)
         limit = task_error.get("max_attempts") if task_error.get("step") == step_id else None
         attempt = f"{step.attempt} of {limit}" if limit else step.attempt
         error = step.errors[-1]

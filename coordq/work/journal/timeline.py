@@ -25,7 +25,7 @@ class ListedStep(NamedTuple):
     """The ID of the step to rewind to. For a tool, that may be the record of its start."""
 
     @property
-    def is_of_agent(self) -> bool:
+    def has_generated_key(self) -> bool:
         """Whether an integration has generated the step's key, so that `label` replaces it."""
         return self.step.summary is not None or not self.label.startswith(self.step.key)
 
@@ -60,10 +60,10 @@ def list_steps(steps: Sequence[StepRecord]) -> list[ListedStep]:
         label = f"{name} #{number}" if number > 1 else name
         rows.append(ListedStep(label, step_id, step, status, retry_from))
     titles = {row.step_id: row.label for row in rows if row.step.summary}
-    return [row if row.step.summary else _within_titles(row, titles) for row in rows]
+    return [row if row.step.summary else _label_nested_step(row, titles) for row in rows]
 
 
-def _within_titles(row: ListedStep, titles: Mapping[str, str]) -> ListedStep:
+def _label_nested_step(row: ListedStep, titles: Mapping[str, str]) -> ListedStep:
     """Names a tool's own step like `tool refund/charge`, since its key begins with the tool's."""
     outer = row.label
     while outer := outer.rpartition("/")[0]:

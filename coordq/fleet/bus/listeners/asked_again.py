@@ -31,42 +31,42 @@ UNSUCCESSFUL: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED})
 POLL_MIN_MS: Final = 200
 
 
-def place_of(claim: MessageClaim) -> str:
+def delivery_address(claim: MessageClaim) -> str:
     """Returns the start of `OPTION.DELIVERY`, which tells the end of a task what to wake."""
     received = claim.entry.received
     return f"{claim.shard},{received.group},{received.place},{received.entry_id}"
 
 
-def question_of(claim: MessageClaim) -> str:
+def question_digest(claim: MessageClaim) -> str:
     """Returns the name of a task's question to this listener, or "" for any other message."""
     key = claim.message.question_key
     return key and digest(key, claim.group, claim.listener.task_name)
 
 
-async def find_task(engine: AsyncEngine, claim: MessageClaim) -> str:
+async def find_earlier_task(engine: AsyncEngine, claim: MessageClaim) -> str:
     """Returns the ID of the task that has last got this question, or ""."""
-    question, owner_id = question_of(claim), claim.owner_id
+    question, owner_id = question_digest(claim), claim.owner_id
     if not question or not is_id(owner_id) or (shard := shard_of(owner_id)) >= engine.shards:
         return ""
     key = keys.spawned(keys.root(engine.namespace, shard), owner_id)
     return str(await engine.execute_text(shard, "HGET", key, f"q:{question}") or "")
 
 
-def is_borrowed(task: Task, claim: MessageClaim) -> bool:
+def is_for_earlier_message(task: Task, claim: MessageClaim) -> bool:
     """Returns whether a task runs for an earlier message, and so does not know of this one."""
-    is_own = task.spec.delivery.startswith(f"{place_of(claim)},")
+    is_own = task.spec.delivery.startswith(f"{delivery_address(claim)},")
     return bool(claim.message.question_key) and not is_own
 
 
-def poll_ms(claim: MessageClaim) -> int:
-    """Returns when to look at a borrowed task again: after a tenth of the time waited so far."""
+def poll_interval_ms(claim: MessageClaim) -> int:
+    """Returns how often to poll an earlier message's task: a tenth of the time waited so far."""
     return max(POLL_MIN_MS, int(clock.redis_now_ms() - claim.message.sent_ms) // 10)
 
 
 async def continue_task(engine: AsyncEngine, task: Task, claim: MessageClaim) -> bool:
     """Retries a question's earlier task if it has failed. Returns False if a new one is needed."""
     message = claim.message
-    if not is_borrowed(task, claim):
+    if not is_for_earlier_message(task, claim):
         return True
     if task.state is TaskState.SUCCEEDED:
         # A step may have failed because of the answer, so its next attempt needs a new one.
@@ -77,7 +77,7 @@ async def continue_task(engine: AsyncEngine, task: Task, claim: MessageClaim) ->
         return False
     # The handler keeps its `ctx.message`. Only its replies and its end go to the new message.
     envelope = envelope_of(task.spec) | {REPEAT: {"id": message.id, "reply_to": message.reply_to}}
-    changes = {task.id: f"{OPTION.DELIVERY}={place_of(claim)},{quote(to_json(envelope))}"}
+    changes = {task.id: f"{OPTION.DELIVERY}={delivery_address(claim)},{quote(to_json(envelope))}"}
     call = requeue_tasks([task.id], states=UNSUCCESSFUL, on_full="force", changes=changes)
     (answer,) = await engine.run(call)
     return not answer.is_refusal

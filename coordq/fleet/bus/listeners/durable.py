@@ -145,7 +145,7 @@ class DurableListeners:
         # Each event about one of the listener's own tasks would cause further events.
         if is_event and message.body.get("name") == claim.listener.task_name:
             return DeliveryAction(SETTLEMENT.ACK)
-        if action := await self._continue(claim):
+        if action := await self._continue_earlier_task(claim):
             return action
         request = await blobs.store_args(self._engine, _task_request(claim, body, self._builder))
         if message.turn and not claim.entry.received.task_id:
@@ -156,7 +156,7 @@ class DurableListeners:
         result = await operations.enqueue(self._engine, request)
         if is_event:  # Events share their stream entries, have no order and need no reply.
             return DeliveryAction(SETTLEMENT.ACK)
-        question = asked_again.question_of(claim)
+        question = asked_again.question_digest(claim)
         await is_withdrawn(self._engine, claim, result.id, question)  # If so, it cancels the task.
         if result.created and not message.turn:
             return DeliveryAction(SETTLEMENT.AWAIT_TASK, CHECK_MS, result.id)
@@ -164,9 +164,9 @@ class DurableListeners:
             return await self._follow(task, claim)
         return await self._give_up(claim, result.id, "failed", "has been deleted")
 
-    async def _continue(self, claim: MessageClaim) -> DeliveryAction | None:
+    async def _continue_earlier_task(self, claim: MessageClaim) -> DeliveryAction | None:
         """Gives a repeated question to its earlier task. Returns None if it needs a new one."""
-        task = await self._read(await asked_again.find_task(self._engine, claim))
+        task = await self._read(await asked_again.find_earlier_task(self._engine, claim))
         if task is not None and task.cancel_requested and not task.state.ended:
             return DeliveryAction(SETTLEMENT.RETURN, RETRY_MS)
         if task is None or not await asked_again.continue_task(self._engine, task, claim):
@@ -177,8 +177,9 @@ class DurableListeners:
 
     async def _follow(self, task: Task, claim: MessageClaim) -> DeliveryAction:
         if not task.state.ended:
-            is_borrowed = asked_again.is_borrowed(task, claim)
-            check_ms = min(CHECK_MS, asked_again.poll_ms(claim)) if is_borrowed else CHECK_MS
+            check_ms = CHECK_MS
+            if asked_again.is_for_earlier_message(task, claim):
+                check_ms = min(check_ms, asked_again.poll_interval_ms(claim))
             return DeliveryAction(SETTLEMENT.AWAIT_TASK, check_ms, task.id)
         if task.state is not TaskState.SUCCEEDED:
             error = task.error or {}
@@ -235,7 +236,7 @@ def _task_request(claim: MessageClaim, body: bytes, builder: TaskBuilder) -> Tas
     template = builder.template(name, fill_keys(name, arguments, options))
 
     envelope = given_fields(message, without=_NOT_STORED)
-    place = asked_again.place_of(claim)
+    place = asked_again.delivery_address(claim)
     delivery = f"{place},{quote(to_json({**envelope, 'whole': whole}))}"
     origin = Origin.of(claim)
     template = template.with_budgets(origin.budgets).caused_by(origin)

@@ -89,7 +89,7 @@ def _agents(visit: Visit) -> Context:
     return visit.view(views | {"topics": _topics, "sessions": _sessions})
 
 
-def _with_fields(copy: MessageCopy) -> MessageCopy:
+def _parse_truncated_body(copy: MessageCopy) -> MessageCopy:
     """Parses the start of a truncated body, since secrets are masked by the names of fields."""
     if not copy.truncated:
         return copy
@@ -106,7 +106,9 @@ def _agent(visit: Visit) -> Context:
         "agent": agent,
         "breaker": visit.attempt(visit.client.breakers.get, breaker_subject(agent.name)),
         "answers": ANSWERS,
-        "copies": visit.slice([_with_fields(copy) for copy in visit.client.bus.recent(agent.name)]),
+        "copies": visit.slice(
+            [_parse_truncated_body(copy) for copy in visit.client.bus.recent(agent.name)]
+        ),
     }
 
 

@@ -203,7 +203,9 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
     return {
         "timeline": visit.slice(rows, "steps", TIMELINE_ROWS),
         "labels": {
-            row.listed.step_id: row.key for row in rows if row.listed and row.listed.is_of_agent
+            row.listed.step_id: row.key
+            for row in rows
+            if row.listed and row.listed.has_generated_key
         },
         "children": children,
         "first_ms": first_ms,

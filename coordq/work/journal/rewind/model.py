@@ -230,7 +230,7 @@ def list_agent_steps(journal: ParsedJournal) -> list[ListedStep]:
     if not any(entry.summary for entry in entries):
         return []
     rows = list_steps([journal.step_record(entry) for entry in entries])
-    return [row for row in rows if row.is_of_agent]
+    return [row for row in rows if row.has_generated_key]
 
 
 def step_labels(journal: ParsedJournal) -> dict[str, str]:

@@ -50,7 +50,9 @@ async def _children_of(engine: AsyncEngine, records: Mapping[str, bytes]) -> set
         shard = shard_of(page[0])
         names = [keys.children(keys.root(engine.namespace, shard), one) for one in page]
         # Most tasks have no such list, which one call can tell.
-        for name in names if await engine.execute(shard, "EXISTS", *names) else ():
+        if not await engine.execute(shard, "EXISTS", *names):
+            continue
+        for name in names:
             ids.update(await _read_edge_list(engine, shard, name))
     return ids
 

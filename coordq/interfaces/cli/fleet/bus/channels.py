@@ -19,7 +19,7 @@ from coordq.interfaces.cli.views.table import (
     Fields,
     print_json,
 )
-from coordq.interfaces.dead_messages import DeadCount, count_dead_messages
+from coordq.interfaces.dead_messages import DeadMessageCount, count_dead_messages
 from coordq.interfaces.text_format import (
     format_age,
     format_number,
@@ -107,11 +107,11 @@ def _channel_fields(view: ChannelView) -> Fields:
     return fields
 
 
-def _dead_cell(count: DeadCount) -> Cell:
+def _dead_cell(count: DeadMessageCount) -> Cell:
     return Cell(str(count), "red" if count.amount else "")
 
 
-def _group_columns(dead: Mapping[str, DeadCount]) -> Columns[GroupView]:
+def _group_columns(dead: Mapping[str, DeadMessageCount]) -> Columns[GroupView]:
     return (
         Column("Group", lambda view: view.name, truncate=True),
         Column(

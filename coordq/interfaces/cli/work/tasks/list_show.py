@@ -21,8 +21,8 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import (
     explaining_missing_task,
     explaining_wait,
-    in_lines,
     reject_flow_id,
+    split_by_task,
     why_task_waits,
 )
 from coordq.interfaces.cli.param_types import DURATION, ID, PAST_TIME
@@ -383,7 +383,7 @@ def why_command(cli: GlobalOptions, *, task_id: str) -> None:
     A flow's ID is accepted too.
     """
     reason = cli.client.tasks.why(task_id)
-    cli.print({"id": task_id, "why": reason}, *in_lines(reason))
+    cli.print({"id": task_id, "why": reason}, *split_by_task(reason))
 
 
 @click.command("logs", cls=CLICommand)

@@ -49,7 +49,9 @@ def _children_of(engine: Engine, records: Mapping[str, bytes]) -> set[str]:
         shard = shard_of(page[0])
         names = [keys.children(keys.root(engine.namespace, shard), one) for one in page]
         # Most tasks have no such list, which one call can tell.
-        for name in names if engine.execute(shard, "EXISTS", *names) else ():
+        if not engine.execute(shard, "EXISTS", *names):
+            continue
+        for name in names:
             ids.update(_read_edge_list(engine, shard, name))
     return ids
 
