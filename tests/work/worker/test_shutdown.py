@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from coordq import Client
+from coordq.work.process import shutdown
+from coordq.work.worker.child import drain
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import WorkerProcess, started
@@ -105,6 +107,13 @@ def test_blocked_thread_does_not_keep_the_worker_from_ending(
     assert "Interrupting 1 task" in worker.log()
     assert "is stuck" not in worker.log()
     assert (handle.describe().state, handle.describe().attempt) == ("ready", 0)
+
+
+def test_a_stopping_child_has_time_to_spare_before_it_is_killed() -> None:
+    """A busy machine needs that time, or a worker with a blocked thread exits with code 1."""
+    longest_wait_s = drain.CANCELLED_S + drain.FINALLY_S + drain.LAST_COMMIT_S
+
+    assert shutdown.STOP_S - longest_wait_s >= 2.5
 
 
 def test_sigquit_ends_everything_at_once(new_worker: NewWorker, client: Client, gate: Path) -> None:

@@ -27,10 +27,13 @@ from coordq.work.worker.shared_claim_table import ClaimPhase
 
 ORPHAN_S: Final = 0.7
 """How long a child whose parent has died waits for its cancelled handlers."""
-STOP_S: Final = 5.0
-"""How long a child that is told to stop waits for its cancelled handlers."""
+CANCELLED_S: Final = 3.0
+"""How long a child that is told to stop waits for its cancelled handlers to end by themselves."""
 FINALLY_S: Final = 2.0
-"""How long to wait for interrupted threads to run their `finally` blocks."""
+"""How much longer it waits for their `finally` blocks, after interrupting their threads.
+
+Both waits must end well before `shutdown.STOP_S`, when the parent kills the child.
+"""
 LAST_COMMIT_S: Final = 0.5
 """How long a child that stops waits for Redis to store the outcomes of its last runs."""
 END_HOOKS_S: Final = 15.0
@@ -87,29 +90,30 @@ class ChildDrain:
     async def _stop_handlers(self, emptied: asyncio.Future[bool]) -> None:
         """Cancels all handlers, and interrupts the threads that keep running."""
         parts = self._parts
+        threads = parts.executor.threads
         parts.runner.cancel_all(SHUTDOWN)
         if parts.messages:
             parts.messages.cancel_all(SHUTDOWN)
 
         def has_nothing_to_wait_for() -> bool:
-            stuck = parts.executor.threads.stuck_keys()
+            stuck = threads.stuck_keys()
             return emptied.done() or (bool(stuck) and parts.running_keys() <= stuck)
 
-        await _wait_until(has_nothing_to_wait_for, ORPHAN_S if self.is_orphan else STOP_S)
-        await self._end_threads()
-        if not parts.runner.withholds_outcomes:
-            await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
-
-    async def _end_threads(self) -> None:
-        """Interrupts handler threads that are still running, and gives their runs time to end."""
-        parts = self._parts
-        threads = parts.executor.threads
+        await _wait_until(has_nothing_to_wait_for, ORPHAN_S if self.is_orphan else CANCELLED_S)
         if not self._has_own_process:
             # An interrupted handler might never release a lock that the test needs.
             threads.stop_waiting()
-            return
-        if not threads.interrupt():
-            return
+        if self._has_own_process and threads.interrupt():
+            await self._wait_for_interrupted_threads()
+        elif not self.is_orphan:
+            await _wait_until(has_nothing_to_wait_for, FINALLY_S)
+        if not parts.runner.withholds_outcomes:
+            await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
+
+    async def _wait_for_interrupted_threads(self) -> None:
+        """Gives the runs of interrupted threads time to end, and then gives up on the threads."""
+        parts = self._parts
+        threads = parts.executor.threads
         exit_deadline.set_after(INTERRUPTED_EXIT_S)
         # Kill the subprocesses, to unblock any thread that is waiting for one.
         await self.kill_subprocesses()
