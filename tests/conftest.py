@@ -57,6 +57,9 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
 
 PROCESSES_MAX = 8
+GC_THRESHOLD = 20_000
+"""Tests make many objects that do not live long."""
+GC_THRESHOLD_IN_A_TEST = 2_000_000
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -126,8 +129,22 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
-        gc.set_threshold(20_000)  # tests make many objects that do not live long
+        gc.set_threshold(GC_THRESHOLD)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    """Garbage is collected between tests, unless a test makes very much of it.
+
+    Many tests pass cyclic or very deep values. A collection at the recursion limit would make the
+    finalizers of earlier tests' garbage raise RecursionError, which fails the test that runs.
+    """
+    gc.set_threshold(GC_THRESHOLD_IN_A_TEST)
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(GC_THRESHOLD)
 
 
 @pytest.hookimpl(wrapper=True)

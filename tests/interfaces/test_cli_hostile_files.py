@@ -1,6 +1,5 @@
 """A file that is too large, too deep or malformed is refused without a traceback."""
 
-import gc
 import json
 import re
 from pathlib import Path
@@ -71,7 +70,6 @@ def test_a_file_without_an_end_is_refused(shell: Shell, command: str) -> None:
 def test_deep_payloads_are_refused(shell: Shell, tmp_path: Path, command: str) -> None:
     """A RecursionError is not a ValueError."""
     (tmp_path / "a").write_text("[" * 500_000)
-    gc.collect()  # A finalizer of an earlier test's garbage would fail at the recursion limit.
 
     assert "JSON" in error_of(shell, command, tmp_path / "a")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 from dataclasses import replace
 from typing import Any
@@ -340,8 +339,6 @@ def test_arguments_that_contain_themselves_are_refused() -> None:
     """The search for nodes among them must end."""
     endless: list[Any] = [{1}]
     endless.append(endless)
-    # Otherwise the finalizers of earlier tests' garbage may run at the recursion limit, and fail.
-    gc.collect()
 
     with pytest.raises(InvalidArguments):
         Flow("f").task("a", {"x": endless})
