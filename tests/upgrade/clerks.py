@@ -1,15 +1,12 @@
 """The same agent in each integration, for `test_under_load.py`.
 
 Each run looks an order up twice, and then refunds it after an approval. Its tools call the provider
-too, which thus counts all effects. A process sends its name as its API key. Workers of the last
-release import this file, so it may only use what that release has.
+too. Workers of the last release import this file, so it may only use what that release has.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import urllib.request
 from typing import Any, Final
 
 import agents as sdk
@@ -21,6 +18,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 from openai import AsyncOpenAI, OpenAI
+from provider_calls import ask, prompt_for
 
 import coordq
 from coordq.integrations.any_agent import durable_models, durable_tool
@@ -33,17 +31,6 @@ LIMITS: Final = ["model"]
 agent = coordq.Agent("clerks", task_defaults={"budget": 100_000, "max_attempts": 1})
 
 
-def ask(model: str, messages: list[Any]) -> Any:
-    """Calls the provider with a client that no integration sees."""
-    request = urllib.request.Request(  # noqa: S310 - on loopback
-        f"{os.environ['OPENAI_BASE_URL']}/chat/completions",
-        json.dumps({"model": model, "messages": messages}).encode(),
-        {"Authorization": f"Bearer {os.environ['OPENAI_API_KEY']}"},
-    )
-    with urllib.request.urlopen(request) as response:  # noqa: S310 - on loopback
-        return json.load(response)
-
-
 def look_up(order: str, page: int) -> str:
     """Reads a page of an order."""
     ask(f"look_up {page}", prompt_for(order))
@@ -54,10 +41,6 @@ def refund(order: str) -> str:
     """Refunds an order."""
     ask("refund", prompt_for(order))
     return "refunded"
-
-
-def prompt_for(order: str) -> list[Any]:
-    return [{"role": "user", "content": order}]
 
 
 @agent.task

@@ -7,7 +7,7 @@ import subprocess
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +19,7 @@ import coordq
 from benchmarks.provider import Json, LocalProvider, PaidCall, Turn
 from coordq import Client
 from tests.servers import Server
+from tests.upgrade.provider_calls import CALLS
 from tests.upgrade.versions import PRESENT, Deployment, WorkWentWrong, changed_copy
 from tests.waiting import wait_until
 
@@ -33,8 +34,8 @@ INTEGRATIONS: Final = (
     "langgraph",
 )
 """The tasks in clerks.py."""
-CALLS: Final = ("model 0", "look_up 0", "model 1", "look_up 1", "model 2", "refund", "model 3")
-"""What each run asks of the provider."""
+TEAMS: Final = ("session", "plan")
+"""The tasks in teams.py that make the same calls."""
 ANSWER: Final = "Done: page 0, page 1, refunded"
 OUTPUT: Final = "One moment. " * 3 + ANSWER
 STATES: Final = {"in a model call": "model 0", "in a tool": "look_up 0", "waiting": None}
@@ -84,8 +85,14 @@ class Fleet:
     """A supervisor, two workers and an application, with the provider that they call."""
 
     def __init__(
-        self, deployment: Deployment, client: Client, provider: LocalProvider, **versions: Path
+        self,
+        deployment: Deployment,
+        client: Client,
+        provider: LocalProvider,
+        tasks: Sequence[str],
+        **versions: Path,
     ) -> None:
+        self.tasks = tasks
         self.deployment = deployment
         self.client = client
         self.provider = provider
@@ -140,7 +147,7 @@ class Fleet:
     def replace_application(self, release: str | None) -> None:
         leaving = self._application
         if release:
-            command = ["customers.py", *INTEGRATIONS]
+            command = ["customers.py", *self.tasks]
             self._application = self.deployment.start(self.versions[release], *command)
             enqueued = self.deployment.home / f"{self._application.pid}.enqueued"
             self.wait_until(enqueued.exists, "the application's first run")
@@ -149,7 +156,8 @@ class Fleet:
     def add_worker(self, release: str) -> None:
         """Starts a worker, and waits until it has taken a share of the load."""
         name = f"{release}-{len(self.workers)}"
-        command = ["-m", "coordq", "worker", "clerks.py", "--name", name, "--zone", "one"]
+        file = "teams.py" if self.tasks == TEAMS else "clerks.py"
+        command = ["-m", "coordq", "worker", file, "--name", name, "--zone", "one"]
         options = ["--processes", "1", "--threads", "40", "--drain-timeout", f"{DRAIN_S}s"]
         variables = {"OPENAI_API_KEY": name, "OPENAI_BASE_URL": self.provider.url}
         process = self.deployment.start(self.versions[release], *command, *options, **variables)
@@ -157,10 +165,10 @@ class Fleet:
         self.wait_until(lambda: any(one.api_key == name for one in self.provider.calls), name)
 
     def replace_workers(self, old: str, new: str) -> None:
-        """Replaces the workers one at a time, with a run of each integration in each state."""
+        """Replaces the workers one at a time, with a run of each task in each state."""
         leaving = [one for one in self.workers.values() if one.process.poll() is None]
         runs = {}
-        for name in INTEGRATIONS:
+        for name in self.tasks:
             for state, call in STATES.items():
                 order = f"{name} {state} on {old}"
                 if call:
@@ -208,10 +216,13 @@ class Fleet:
         """Checks that a run has made each call once, and has streamed and counted each once."""
         tasks = self.client.tasks
         task = tasks.get(task_id)
-        assert (task.state, task.result, task.crashes) == ("succeeded", ANSWER, 0)
+        result = list(CALLS) if task.name in TEAMS else ANSWER
+        assert (task.state, task.result, task.crashes) == ("succeeded", result, 0)
         if tuple(map(name_of, calls)) != CALLS:
             made = [f"{name_of(call)} by {call.api_key}" for call in calls]
             raise WorkWentWrong(f"{task.name}: the calls were {made}")
+        if task.name in TEAMS:
+            return
         assert [budget.spent for budget in tasks.budgets(task_id)] == [tokens_of(calls)]
 
         chunks: dict[tuple[str, int], str] = {}
@@ -229,21 +240,23 @@ class Fleet:
 
 
 def tokens_of(calls: list[PaidCall]) -> int:
-    return sum(call.tokens for call in calls if name_of(call).startswith("model"))
+    return sum(call.tokens for call in calls if call.request["model"] == "small")
 
 
 @contextmanager
-def busy_fleet(server: Server, home: Path, old: Path, new: Path) -> Iterator[Fleet]:
-    """Yields a fleet of the old release, under load."""
+def busy_fleet(
+    server: Server, home: Path, old: Path, new: Path, tasks: Sequence[str]
+) -> Iterator[Fleet]:
+    """Yields a fleet of the old release, which always has a run of each task going."""
     with (
         LocalProvider() as provider,
         Deployment(server, home) as deployment,
         coordq.connect(server.url) as client,
     ):
-        for name in ("clerks.py", "customers.py"):
+        for name in ("clerks.py", "teams.py", "provider_calls.py", "customers.py"):
             shutil.copy(Path(__file__).with_name(name), home)
         client.limits.set("model", quota="100000000/30d", concurrency=100)
-        fleet = Fleet(deployment, client, provider, old=old, new=new)
+        fleet = Fleet(deployment, client, provider, tasks, old=old, new=new)
         fleet.replace_supervisor("old")
         fleet.replace_application("old")
         fleet.add_worker("old")
@@ -254,10 +267,11 @@ def busy_fleet(server: Server, home: Path, old: Path, new: Path) -> Iterator[Fle
                 worker.is_answered.set()
 
 
+@pytest.mark.parametrize("tasks", [INTEGRATIONS, TEAMS], ids=["integrations", "teams"])
 def test_busy_agents_go_through_an_upgrade_and_a_rollback(
-    server: Server, pinned: Path, tmp_path: Path
+    server: Server, pinned: Path, tmp_path: Path, tasks: Sequence[str]
 ) -> None:
-    with busy_fleet(server, tmp_path / "home", pinned, PRESENT) as fleet:
+    with busy_fleet(server, tmp_path / "home", pinned, PRESENT, tasks) as fleet:
         fleet.add_worker("old")
 
         fleet.replace_supervisor("new")
@@ -276,14 +290,54 @@ def test_busy_agents_go_through_an_upgrade_and_a_rollback(
             arguments = fleet.client.tasks.get(task_id).args
             assert arguments is not None
             fleet.check_run(task_id, calls[arguments["order"]])
-        assert len(calls) == len(enqueued) + 2 * len(INTEGRATIONS) * len(STATES)
+        assert len(calls) == len(enqueued) + 2 * len(tasks) * len(STATES)
 
         assert not fleet.late_calls
+        assert not fleet.client.bus.dead_letters.list()
         limit = fleet.client.limits.get("model")
         assert limit.spent == sum(map(tokens_of, calls.values()))
         assert (limit.running, limit.waiting) == (0, 0)
         for version in (pinned, PRESENT):
             fleet.deployment.run(version, "-m", "coordq", "queue", "audit")
+
+
+def test_tasks_that_ask_outside_a_step_follow_the_changelog(
+    server: Server, pinned: Path, tmp_path: Path
+) -> None:
+    """A replay in 0.5.0 asks again, so a task does that once when it changes its release."""
+    with busy_fleet(server, tmp_path / "home", pinned, PRESENT, TEAMS) as fleet:
+        tasks, queues = fleet.client.tasks, fleet.client.queues
+
+        def begin(order: str) -> str:
+            task_id = tasks.enqueue("question", {"order": order}).id
+            fleet.wait_until(lambda: tasks.approvals(task_id), "the answer")
+            return task_id
+
+        def replace_the_worker(release: str) -> None:
+            leaving = list(fleet.workers.values())[-1]
+            queues.pause("askers")
+            fleet.add_worker(release)
+            fleet.stop(leaving.process)
+            queues.resume("askers")
+
+        def finish(task_id: str) -> list[str]:
+            assert tasks.result(task_id, timeout=PATIENCE_S) == "look_up 0"
+            return [name_of(call) for call in fleet.calls[tasks.get(task_id).args["order"]]]
+
+        upgraded = begin("upgraded")
+        replace_the_worker("new")
+        tasks.approve(upgraded)
+        assert finish(upgraded) == ["model 0", "look_up 0", "look_up 0", "refund"]
+
+        staying, rolled_back = begin("staying"), begin("rolled back")
+        tasks.approve(staying)
+        assert finish(staying) == ["model 0", "look_up 0", "refund"]
+
+        replace_the_worker("old")
+        tasks.approve(rolled_back)
+        wait_until(lambda: tasks.get(rolled_back).held, within=PATIENCE_S, what="the hold")
+        fleet.deployment.run(pinned, "-m", "coordq", "resume", "--yes", rolled_back)
+        assert finish(rolled_back) == ["model 0", "look_up 0", "look_up 0", "look_up 0", "refund"]
 
 
 @pytest.mark.parametrize("integration", PLANTED_KEYS)
@@ -294,7 +348,7 @@ def test_busy_agents_catch_another_key_for_a_model_call(
     planted = changed_copy(tmp_path / "planted", PLANTED_KEYS[integration], '"llm"')
 
     with (
-        busy_fleet(server, tmp_path / "home", pinned, planted) as fleet,
+        busy_fleet(server, tmp_path / "home", pinned, planted, INTEGRATIONS) as fleet,
         pytest.raises(WorkWentWrong, match=f"^{integration}: "),
     ):
         fleet.replace_workers("old", "new")
