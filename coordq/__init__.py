@@ -152,7 +152,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.options.typed import TaskDefaultsDict as TaskDefaultsDict
     from coordq.work.tasks.options.typed import TaskOptionsDict as TaskOptionsDict
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",

@@ -30,7 +30,7 @@ spec:
       terminationGracePeriodSeconds: 3615
       containers:
         - name: worker
-          image: coordq:0.5.0
+          image: coordq:0.6.0
           args: ["worker", "/app/workers"]
           env:
             - name: COORDQ_URL
@@ -101,7 +101,7 @@ spec:
             matchLabels: { app: coordq-supervisor }
       containers:
         - name: supervisor
-          image: coordq:0.5.0
+          image: coordq:0.6.0
           args: ["supervisor", "--health-port", "8071", "--health-host", "0.0.0.0"]
           env:
             - name: COORDQ_URL
