@@ -245,6 +245,58 @@ async def answer(body: Any) -> str:
     return f"{body} in {PHASE}"
 
 
+cashier = coordq.Agent("cashier")
+
+
+@cashier.on(durable=True)
+async def pay_out(ctx: Context, body: int) -> list[str]:
+    async def check() -> str:
+        await ctx.emit(f"checked in {PHASE}")
+        ctx.spend(body, model="small")
+        return PHASE
+
+    checked = await ctx.step("check", check)
+    await ctx.wait_approval("pay")
+    return [checked, await ctx.step("pay", check)]
+
+
+@agent.task(budget=100)
+async def claimant(ctx: Context) -> list[Any]:
+    return [await ctx.ask("upgraded", "Bees"), await ctx.ask("cashier", 30, timeout=A_WEEK)]
+
+
+@agent.task
+async def chair(ctx: Context) -> list[Any]:
+    session = await ctx.client.sessions.open(participants=["upgraded"], idle_timeout=A_WEEK)
+    await ctx.emit(session.id)
+    return [turn.body for turn in await ctx.wait_for(session)]
+
+
+@agent.task
+async def sender(ctx: Context) -> str:
+    """Its calls are outside steps."""
+    handle = await ctx.client.tasks.enqueue("text", {"length": 5}, delay=A_WEEK)
+    await ctx.publish("receipts", "sent")
+    await ctx.wait_approval("go on")
+    await ctx.publish("receipts", "approved")
+    return handle.id
+
+
+@agent.task
+def shopper(ctx: coordq.SyncContext) -> list[str]:
+    cart: list[str] = []
+
+    @durable_tool
+    def add_to_cart(item: str) -> None:
+        cart.append(f"{item} in {PHASE}")
+
+    with durable_models():
+        add_to_cart("cup")
+        ctx.wait_approval("go on")
+        add_to_cart("plate")
+    return cart
+
+
 def expect(found: object, expected: object) -> None:
     assert found == expected, f"{found!r:.200} is not {expected!r:.200}"
 
@@ -521,6 +573,30 @@ class LostFile(Scenario):
         expect(self.result(begun), "finish")
 
 
+class ToolState(Scenario):
+    def begin(self) -> Any:
+        return self.reach_approval(shopper.delay())
+
+    def finish(self, begun: Any) -> None:
+        self.tasks.approve(begun)
+        expect(self.result(begun), ["cup in begin", "plate in finish"])
+
+
+class SentOutsideSteps(Scenario):
+    def begin(self) -> Any:
+        self.add_group("receipts", "accountants")
+        task_id = self.reach_approval(sender.delay())
+        return task_id, [task.id for task in self.client.jobs.get(task_id).status().tasks]
+
+    def finish(self, begun: Any) -> None:
+        task_id, enqueued = begun
+        self.tasks.approve(task_id)
+        expect([self.result(task_id)], enqueued)
+        expect([self.receive("receipts", "accountants")[0] for _ in range(2)], ["sent", "approved"])
+        self.client.jobs.get(task_id).cancel()
+        expect(self.tasks.get(enqueued[0]).state, "cancelled")
+
+
 class Signals(Scenario):
     def begin(self) -> Any:
         self.tasks.signal("first", "received", ttl=A_WEEK)
@@ -671,6 +747,38 @@ class OpenSession(Scenario):
         session.ask("upgraded", "Wasps", timeout=WAIT_S)
         bodies = [turn.body for turn in session.transcript()]
         expect(bodies, ["Bees", "Bees in begin", "Wasps", "Wasps in finish"])
+
+
+class AwaitedSession(Scenario):
+    def begin(self) -> Any:
+        task_id = self.reach("suspended", chair.delay())
+        output = self.tasks.stream(task_id, timeout=WAIT_S)
+        return task_id, next(item.chunk for item in output if item.kind == "chunk")
+
+    def finish(self, begun: Any) -> None:
+        task_id, session_id = begun
+        session = self.client.sessions.get(session_id, agent="upgraded")
+        session.say("Agreed", close=True)
+        expect(self.result(task_id), ["Agreed"])
+
+
+class JobWithAnOpenQuestion(Scenario):
+    def begin(self) -> Any:
+        return self.reach_approval(claimant.options(tenant="acme").delay())
+
+    def finish(self, begun: Any) -> None:
+        job = self.client.jobs.get(begun)
+        (request,) = job.approvals()
+        self.tasks.approve(request.task_id)
+        expect(self.result(begun), ["Bees in begin", ["begin", "finish"]])
+        chunks = [item.chunk for item in job.stream(timeout=WAIT_S) if item.kind == "chunk"]
+        expect(chunks, ["checked in begin", "checked in finish"])
+        expect([budget.spent for budget in self.tasks.budgets(begun)], [60])
+        bill = job.cost(by=["agent", "model"])
+        expect(
+            [(one.agent, one.model, one.cost) for one in bill.groups], [("cashier", "small", 60)]
+        )
+        expect(self.client.jobs.cost(tenant="acme").cost, 60)
 
 
 class FleetSettings(Scenario):
