@@ -78,6 +78,15 @@ for task in (handle.describe() for handle in tasks):
     print("found:", task.state, task.attempt, task.error)
 """
 MAKE_DUE = "print('rows:', UnsentTask.objects.update(due_ms=0))"
+FIRST_ROW = {
+    "id": "1kbu95m9400bn0msmj9k00",
+    "namespace": "main",
+    "task": '{"id": "1kbu95m930048jlgbt3800", "template": {"spec_line": '
+    '"default confirm_order m=5 T=acme I=ab0351606b208d3b6fa14d0c+", "delay": "0", '
+    '"on_full": "wait", "reject_duplicate": false, "force": false, "on_duplicate": ""}, '
+    '"args": "{\\"order_id\\":1}", "parents": [], "delay_ms": 0}',
+    "due_ms": 0,
+}
 
 
 @pytest.fixture
@@ -216,3 +225,20 @@ def test_before_the_migration_a_failed_send_raises_and_the_deployment_check_fail
 
     assert output.count("could not be enqueued after its transaction had committed") == 3
     assert "run `manage.py migrate`" in output
+
+
+def test_a_row_that_the_first_release_with_an_outbox_wrote_is_sent(
+    tmp_path: Path, new_server: Callable[..., Server]
+) -> None:
+    """If this fails, fix the reader. Rows stay in users' databases through an upgrade."""
+    url = new_server().url
+    project = on_sqlite(tmp_path, url)
+    project.manage("migrate", "--run-syncdb")
+    project.shell(IMPORTS + f"Order.objects.create(); UnsentTask.objects.create(**{FIRST_ROW})")
+
+    project.manage("coordq", "worker", "--burst", "--processes", "1")
+
+    with connect(url) as client:
+        assert [(task.state, task.spec.tenant) for task in client.tasks.list()] == [
+            ("succeeded", "acme")
+        ]
