@@ -149,13 +149,15 @@ class DurableCall:
         # Mark the call as parallel if other calls ended while it ran, even if none is running now.
         was_overtaken = self.scope.last_received not in (self._received_before, self.name)
         is_optional = self.framework is not None and self.framework.is_optional
+        is_parallel = was_overtaken or not self.scope.is_alone(self)
         return Entry(
             self.kind,
             self.id,
             status,
             parent=self.scope.step_id,
-            parallel=was_overtaken or not self.scope.is_alone(self),
+            parallel=is_parallel,
             after=self.after,
+            skipped=self.scope.run.checkpoints.skipped_entries if is_parallel else 0,
             optional=is_optional or self.outside_error is not None,
             tracks_sends=not self._received_before and not self.scope.run.journal.outcomes,
             body=body,

@@ -563,3 +563,26 @@ def test_a_parallel_step_that_needed_two_attempts_is_kept(app: App) -> None:
     task_id = app.start(body, "succeeded")
 
     assert app.tasks.preview_retry(task_id, from_step="check").kept_steps == ("pay",)
+
+
+@pytest.mark.parametrize("replays_a_step", [False, True])
+def test_a_step_that_got_a_dropped_result_from_a_checkpoint_is_dropped(
+    app: App, *, replays_a_step: bool
+) -> None:
+    """The run that pays skips `quote`, so the last outcome that it has received is an older one."""
+
+    async def body(ctx: Context) -> int:
+        if replays_a_step:
+            await app.step(ctx, "login")
+        if ctx.state is None:
+            price, _ = await asyncio.gather(app.step(ctx, "quote"), app.step(ctx, "stock"))
+            await ctx.checkpoint(price)
+            raise coordq.Snooze(0)
+        paid: int
+        paid, _ = await asyncio.gather(ctx.step("pay", int, ctx.state), ctx.step("log", int))
+        return paid
+
+    task_id = app.start(body, "succeeded")
+
+    assert {"pay", "log"} <= set(app.tasks.preview_retry(task_id, from_step="quote").steps)
+    assert app.rewind(task_id, "quote") == 2

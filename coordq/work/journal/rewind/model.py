@@ -204,13 +204,15 @@ def _is_beside(journal: ParsedJournal, entry: Entry, step: Entry) -> bool:
         entry = attempts[min(attempts)]  # The first attempt tells when the handler made the call.
     if not entry.parallel:
         return False
+    if entry.skipped >= step.number:
+        return False  # It may have got the outcome of `step` through `ctx.state`.
     if entry.after:
         received = journal.outcomes.get(entry.after)
         return received is not None and received.number < step.number
     # No call has an `after` until the run's first branch, even if it follows `step` directly.
     if _has_run_alone(journal, step, entry.parent):
         return False
-    # The time decides, since the run may have begun at a later checkpoint.
+    # The time decides, since an older release's run may have skipped `step` without saying so.
     return entry.ended_ms - entry.duration_ms < step.ended_ms + _TOGETHER_MS
 
 
