@@ -378,6 +378,10 @@ class ParsedJournal:
             if (entry.number >= number and call not in kept) or entry.id.startswith(f"{step_id}/")
         }
         self._forget(dropped)
+        # An interrupted step keeps only its key, since its effect may have happened.
+        for call, entry in calls.items():
+            if entry.status == CANCELLED and call in kept and f"{STEP} {entry.parent}" not in kept:
+                self._forget([call])
         self.patches = _before(number, self.patches)
         self.reopened = _before(number, self.reopened)
         self.sends = [(at, send) for at, send in self.sends if at < number]
@@ -388,7 +392,7 @@ class ParsedJournal:
             is_around_step = step_id.startswith(f"{entry.id}/")
             if entry.call in dropped or is_around_step:
                 self._rewinds_at_start.pop(entry.call, None)
-            # The rewind did not discard this call, which runs again only because it had failed.
+            # The rewind did not discard this call, which runs again only because it has no result.
             # `after_rewinds` appends the number of rewinds to a call's key, so remember the old
             # number to keep this call's key unchanged.
             else:

@@ -38,6 +38,7 @@ class Shop:
     def __init__(self, client: Client) -> None:
         self.client = client
         self.mails: list[str] = []
+        self.booking_keys: list[str] = []
         self.is_sending = threading.Event()
         self.refunds = 0
 
@@ -65,6 +66,15 @@ async def browse() -> None:
     await asyncio.Event().wait()
 
 
+async def book() -> str:
+    """Has its effect at once, but gets no answer the first time."""
+    shop = Shops.current
+    shop.booking_keys.append(current_context().idempotency_key)
+    if len(shop.booking_keys) == 1:
+        await browse()
+    return "booked"
+
+
 def refund(amount: float) -> str:
     """Fails the first time."""
     shop = Shops.current
@@ -84,8 +94,9 @@ async def with_pydantic_ai(url: str) -> object:
 
     async with new_client(url) as client:
         model = OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client))
+        tools: Any = [notify, browse, book, refund]
         clerk = pydantic_ai.Agent(
-            model, name="clerk", tools=[notify, browse, refund], capabilities=[CoordqDurability()]
+            model, name="clerk", tools=tools, capabilities=[CoordqDurability()]
         )
         return (await clerk.run("Help")).output
 
@@ -100,7 +111,8 @@ async def with_openai_agents(url: str) -> object:
             raise error
         return str(error)
 
-    tools: Any = [function_tool(notify), function_tool(refund, failure_error_function=report)]
+    tools: Any = [function_tool(notify), function_tool(book)]
+    tools.append(function_tool(refund, failure_error_function=report))
     clerk = DurableAgent[None]("clerk", model=MODEL, tools=tools)
     async with new_client(url) as client:
         provider = OpenAIProvider(openai_client=client, use_responses=False)
@@ -115,7 +127,7 @@ async def with_langchain(url: str) -> object:
     from coordq.integrations.langchain import arun_agent
 
     model = ChatOpenAI(model=MODEL, base_url=url, api_key=SecretStr("none"))
-    clerk = create_agent(model, [notify, refund], name="clerk")
+    clerk = create_agent(model, [notify, book, refund], name="clerk")
     return (await arun_agent(clerk, {"messages": [("user", "Help")]}))["messages"][-1].text
 
 
@@ -157,6 +169,14 @@ async def help_desk(integration: str, url: str) -> str:
     return str(await INTEGRATIONS[integration](url))
 
 
+@agent.task(max_attempts=1)
+async def careful_desk(integration: str, url: str) -> str:
+    try:
+        return str(await INTEGRATIONS[integration](url))
+    except Exception:  # noqa: BLE001 - each framework raises another class
+        return await current_context().step("apologize", str, "Sorry")
+
+
 @pytest.fixture(params=INTEGRATIONS)
 def desk(request: pytest.FixtureRequest, client: Client, provider: LocalProvider) -> Iterator[Desk]:
     pytest.importorskip(request.param)
@@ -173,7 +193,9 @@ def labels(desk: Desk, task_id: str) -> list[str]:
     return rows
 
 
-def test_a_retry_from_a_failed_tool_keeps_the_tool_beside_it(desk: Desk) -> None:
+def test_a_retry_from_a_failed_tool_keeps_the_tool_beside_it(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     calls = [("notify", {"order": "A-1"}), ("refund", {"amount": 5})]
     turns: Iterator[Turn] = iter([("", calls), ("Done", [])])
     desk.provider.model = lambda _: next(turns)
@@ -183,6 +205,7 @@ def test_a_retry_from_a_failed_tool_keeps_the_tool_beside_it(desk: Desk) -> None
         handle.result(timeout=60)
 
     assert {"tool refund", "tool notify"} <= set(labels(desk, handle.id))
+    monkeypatch.setattr("coordq.interfaces.dashboard.app.FIRST_BYTE_S", 3600)
     page = TestClient(create_app(desk.client, authorize=lambda _: "ada"))
     error_card = page.get(f"/tasks/show?id={handle.id}").text.partition("<h2>Error</h2>")[2]
     assert re.match(r"\s*<p>(tool refund|step-failed)</p>", error_card)
@@ -206,6 +229,23 @@ def test_an_interrupted_tool_has_a_row_and_the_preview_names_it(desk: Desk) -> N
     assert " cancelled " in desk.rows(handle.id)[2]
     preview = tasks.preview_retry(handle.id, from_step="tool refund")
     assert preview.steps == ("tool refund", "tool browse")
+
+
+@pytest.mark.parametrize("task", ["help_desk", "careful_desk"])
+@pytest.mark.parametrize("desk", ["pydantic_ai", "agents", "langchain_openai"], indirect=True)
+def test_a_tool_that_a_failure_has_interrupted_keeps_its_key(desk: Desk, task: str) -> None:
+    turns: Iterator[Turn] = iter([("", [("book", {}), ("refund", {"amount": 5})]), ("Done", [])])
+    desk.provider.model = lambda _: next(turns)
+    tasks = desk.client.tasks
+    handle = tasks.enqueue(task, {"integration": desk.integration, "url": desk.provider.url})
+    wait_until(lambda: tasks.get(handle.id).state.ended)
+
+    assert "tool book" in tasks.preview_retry(handle.id, from_step="tool refund").steps
+    tasks.retry(handle.id, from_step="tool refund")
+
+    assert handle.result(timeout=60) == "Done"
+    first, second = Shops.current.booking_keys
+    assert first == second
 
 
 def test_a_call_with_invalid_arguments_has_a_red_row(desk: Desk) -> None:

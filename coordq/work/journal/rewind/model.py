@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, parse_object, read_json
@@ -39,8 +40,8 @@ class RewindPreview(JSONFields):
     which `coordq show` lists the steps. A parallel step that began before the chosen one ended is
     kept if it has succeeded, unless the files of a workspace have changed in between. When one tool
     of an agent's turn fails, a sync tool beside it finishes and keeps its result. An async tool
-    that the framework interrupts is listed as cancelled, and runs again. After
-    `ctx.continue_as_new`, only the steps since that call are left.
+    that the framework interrupts is listed as cancelled, and runs again with the same
+    `ctx.idempotency_key`. After `ctx.continue_as_new`, only the steps since that call are left.
 
     **What happens to the rest.**
 
@@ -174,18 +175,20 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
 
 
 def calls_beside(journal: ParsedJournal, step: Entry, since: int) -> list[str]:
-    """Returns the successful steps that ran in parallel with `step`, and the calls inside them.
+    """Returns the steps that ran in parallel with `step` and have not failed, and their calls.
 
     The handler made them before it had the outcome of `step`, so they cannot depend on it. Only
     entries after the number `since` are considered.
     """
     kept: list[Entry] = []
-    later = [entry for entry in journal.calls() if entry.number >= since]
+    calls = {entry.call: entry for entry in journal.calls() + journal.last_attempts()}
+    later = [entry for entry in calls.values() if entry.number >= since]
+    later.sort(key=lambda entry: entry.number)
+    # From the first change on, a step would restore files that the dropped steps have written.
+    later = list(takewhile(lambda entry: not entry.changes, later))
     for entry in later:
-        if entry.changes:
-            break  # From here on, a step would restore files that the dropped steps have written.
-        has_succeeded = entry.kind == STEP and entry.status == SUCCEEDED
-        if has_succeeded and entry.number > since and _is_beside(journal, entry, step):
+        may_be_kept = entry.kind == STEP and entry.status not in {FAILED, REFUSED}
+        if may_be_kept and entry.number > since and _is_beside(journal, entry, step):
             kept.append(entry)
     ids = {entry.id for entry in kept}
     for entry in reversed(later):  # A step ends after the calls inside it.
@@ -202,10 +205,9 @@ def _is_beside(journal: ParsedJournal, entry: Entry, step: Entry) -> bool:
         return False  # The step around it decides.
     if attempts := journal.retries.get(entry.call):
         entry = attempts[min(attempts)]  # The first attempt tells when the handler made the call.
-    if not entry.parallel:
+    # A run that has skipped `step` may have got its outcome through `ctx.state`.
+    if not entry.parallel or entry.skipped >= step.number:
         return False
-    if entry.skipped >= step.number:
-        return False  # It may have got the outcome of `step` through `ctx.state`.
     if entry.after:
         received = journal.outcomes.get(entry.after)
         return received is not None and received.number < step.number
