@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from pydantic_core import from_json
+
 from coordq.base.masking import (
     MASK,
     is_secret_name,
@@ -30,7 +32,9 @@ from coordq.work.values.secret_arguments import names_in_headers
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.fleet.bus.copies.model import MessageCopy
     from coordq.fleet.bus.dead_letters.calls import DeadMessage
+    from coordq.fleet.bus.model import Message
     from coordq.work.journal.model import StepRecord
     from coordq.work.schedules.calls import ScheduleView
     from coordq.work.tasks.catalog.model import TaskDefinition
@@ -160,6 +164,21 @@ def mask_schedule(client: Client, view: ScheduleView) -> ScheduleView:
     names = names_in_headers(schedule.options.get("headers"))
     names |= _names_in_catalog(client, schedule.task)
     return replace(view, schedule=replace(schedule, args=mask_fields(schedule.args, names)))
+
+
+def mask_message(message: Message) -> Message:
+    """Returns a message with the secrets in its body masked."""
+    return message._replace(body=mask_fields(message.body))
+
+
+def mask_copy(copy: MessageCopy) -> MessageCopy:
+    """Masks a copy. A truncated body is parsed first, since secrets are found by field names."""
+    body = copy.message.body
+    try:
+        body = from_json(body, allow_partial="trailing-strings") if copy.truncated else body
+    except ValueError:
+        body = ""
+    return replace(copy, message=mask_message(copy.message._replace(body=body)))
 
 
 def mask_dead_message(letter: DeadMessage) -> dict[str, Any]:

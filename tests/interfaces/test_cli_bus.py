@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,7 @@ from coordq import Client
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.interfaces.cli.fleet.bus import channels
 from tests.fixtures.commands import Shell
+from tests.waiting import wait_until
 
 
 def test_publish_sends_body_and_options(shell: Shell, client: Client) -> None:
@@ -95,6 +97,20 @@ def test_tail_as_json(shell: Shell, client: Client) -> None:
     said = shell.json("bus", "tail", "--group", "keeper", "--count", "1")
 
     assert (said["channel"], said["body"]) == ("orders.created", {"number": 7})
+
+
+def test_tail_masks_secrets_unless_it_consumes_the_message(shell: Shell, client: Client) -> None:
+    """A group has acknowledged the message, so nobody could read the real value afterwards."""
+    client.bus.add_group(ConsumerGroup("keeper", ("orders.*",)))
+    with ThreadPoolExecutor() as pool:
+        watched = pool.submit(shell.json, "bus", "tail", "orders.*", "--count", "1", "--for", "60s")
+        wait_until(lambda: len(client.bus.groups()) == 2)
+        client.bus.publish("orders.created", {"api_key": "hunter2"})
+
+    consumed = shell.json("bus", "tail", "--group", "keeper", "--count", "1")
+
+    assert watched.result()["body"] == {"api_key": "**********"}
+    assert consumed["body"] == {"api_key": "hunter2"}
 
 
 def test_channels_and_groups_are_listed_and_shown(shell: Shell, client: Client) -> None:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from pydantic_core import from_json
-
 from coordq.fleet.breakers.calls import breaker_subject
-from coordq.fleet.bus.copies.model import ANSWERS, MessageCopy
+from coordq.fleet.bus.copies.model import ANSWERS
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
 from coordq.interfaces.dead_messages import count_dead_messages
+from coordq.interfaces.masking import mask_copy
 
 if TYPE_CHECKING:
     from coordq.fleet.bus._sync.api import BusAPI
@@ -89,26 +87,13 @@ def _agents(visit: Visit) -> Context:
     return visit.view(views | {"topics": _topics, "sessions": _sessions})
 
 
-def _parse_truncated_body(copy: MessageCopy) -> MessageCopy:
-    """Parses the start of a truncated body, since secrets are masked by the names of fields."""
-    if not copy.truncated:
-        return copy
-    try:
-        body = from_json(copy.message.body, allow_partial="trailing-strings")
-    except ValueError:
-        body = ""
-    return replace(copy, message=copy.message._replace(body=body))
-
-
 def _agent(visit: Visit) -> Context:
     agent = visit.client.agents.get(visit.params["name"].strip())
     return {
         "agent": agent,
         "breaker": visit.attempt(visit.client.breakers.get, breaker_subject(agent.name)),
         "answers": ANSWERS,
-        "copies": visit.slice(
-            [_parse_truncated_body(copy) for copy in visit.client.bus.recent(agent.name)]
-        ),
+        "copies": visit.slice([mask_copy(copy) for copy in visit.client.bus.recent(agent.name)]),
     }
 
 

@@ -61,6 +61,19 @@ def test_tail_leaves_the_mailbox_alone(shell: Shell, client: Client) -> None:
     assert (group.lag, group.counters["taken"], group.consumers) == (3, 0, {})
 
 
+@pytest.mark.parametrize("size", [1, 5000])
+def test_tail_masks_secrets_in_copies(shell: Shell, client: Client, size: int) -> None:
+    """The copy of a long body is only the start of its JSON text."""
+    client.bus.send("ada", {"user": "ann", "password": "hunter2", "text": "x" * size})
+
+    line = shell.line("bus", "tail", "@ada", "--count", "1")
+    body = shell.json("bus", "tail", "@ada", "--count", "1")["body"]
+
+    assert "ann" in line
+    assert "hunter2" not in line
+    assert (body["user"], body["password"]) == ("ann", "**********")
+
+
 def test_a_reader_that_falls_behind_knows_it(client: Client) -> None:
     """`bus tail` then says that its output is incomplete."""
     reader = CopyReader(client.engine, "ada")

@@ -154,20 +154,27 @@ def bus_tail(
 
     With @AGENT, print copies of the messages from and to that agent, beginning with the last ten.
     Nothing is removed from the agent's mailbox, unless you pass --group @AGENT.
+
+    Secrets are masked, even with --json. With --group, the command is the receiver of the
+    messages, and prints them unchanged.
     """
+    from coordq.interfaces.masking import mask_copy, mask_message
+
     if not patterns and group is None:
         raise click.UsageError("Give topics, such as 'orders.*', or a --group.")
     if group is None and any(pattern.startswith("@") for pattern in patterns):
         if len(patterns) > 1:
             raise click.UsageError("Give either one @AGENT or topics.")
-        for copy in islice(_follow_copies(cli, patterns[0][1:], options["for"]), count):
+        copies = _follow_copies(cli, patterns[0][1:], options["for"])
+        for copy in map(mask_copy, islice(copies, count)):
             cli.print_item(copy, _message_line(copy.message) + ("..." if copy.truncated else ""))
         return
     with cli.connect() as client, client.bus.subscribe(*patterns, group=group) as subscription:
         cli.print_note(f"reading {' '.join(patterns) or group}")
         deliveries = iter(lambda: subscription.receive(options["for"]), None)
         for delivery in islice(deliveries, count):
-            cli.print_item(delivery.message, _message_line(delivery.message))
+            message = delivery.message if group else mask_message(delivery.message)
+            cli.print_item(message, _message_line(message))
             delivery.ack()
 
 
