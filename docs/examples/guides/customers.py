@@ -4,7 +4,7 @@ agent = coordq.Agent("profiles")
 
 
 @agent.task(unique="user:{user_id}", limits=["user:{tenant}:{user_id}"])
-def refresh_profile(ctx: coordq.Context, user_id: int) -> None:
+def refresh_profile(ctx: coordq.SyncContext, user_id: int) -> None:
     print(f"refreshing user {user_id} of {ctx.tenant}", flush=True)
 
 
