@@ -41,6 +41,8 @@ Fields of HASH meta:
   required         "<address>@<time>" for each replica that must confirm, separated by spaces. The
                    time in ms says since when the replica is missing, and is 0 if it keeps up
   ratings          see durability/lib/ratings
+  near_left_at     when a near replica last lagged, or, while all were near, disconnected or got a
+                   new primary
   protected        1 while calls wait for all connected replicas; see engine/check_data_loss
   was_protected    the last value of `protected` that this server got from the previous primary
   stalled_at       when a missing replica last held up calls; see durability/lib/last_stall
@@ -52,7 +54,7 @@ Fields of HASH meta:
 --- @import now, now_us from lib/clock
 --- @import is_allowed, try from lib/optional_commands
 --- @import add_ratings, encode_ratings, is_ignored, read_ratings from durability/lib/ratings
---- @import without_ignored from durability/lib/ratings
+--- @import has_near_replica_left, without_ignored from durability/lib/ratings
 --- @import info_value, replicas_at, replication_info from durability/lib/replicas
 
 local META_KEY = KEYS[1] .. 'meta'
@@ -105,19 +107,29 @@ local function read_own(...)
   if is_same_server then return unpack(redis.call('HMGET', META_KEY, ...)) end
 end
 
-local sampled_at, expected_offset, stored_ratings =
-  read_own('sampled_at', 'expected_offset', 'ratings')
-local ratings = {}
-if not is_strict then
-  ratings = read_ratings(stored_ratings, info)
-  add_ratings(ratings, ARG.near, 0)
-  add_ratings(ratings, ARG.far, now + FAR_MS)
-end
-
 local function change(field, value)
   changes[#changes + 1] = field
   changes[#changes + 1] = value
 end
+
+local function rate_replicas()
+  local stored, near_left_at = unpack(redis.call('HMGET', META_KEY, 'ratings', 'near_left_at'))
+  local rated = read_ratings(is_same_server and stored, info)
+  if has_near_replica_left(stored, rated) then
+    near_left_at = now
+    change('near_left_at', now)
+  end
+  add_ratings(rated, ARG.near, 0)
+  -- The load after a failover or a full sync can make a near replica seem far away. Ignoring it
+  -- would let the next failover lose writes, so it gets much longer to confirm quickly.
+  if math.abs(now - (tonumber(near_left_at) or 0)) >= FAR_MS then
+    add_ratings(rated, ARG.far, now + FAR_MS)
+  end
+  return rated
+end
+
+local sampled_at, expected_offset = read_own('sampled_at', 'expected_offset')
+local ratings = is_strict and {} or rate_replicas()
 
 local function add_required(address, missing_since)
   required[#required + 1] = address
@@ -171,6 +183,7 @@ local function require_known_replicas(keeping_up, stored_entries, grace_ms)
       if not is_ignored(ratings, address) then add_required(address, since_ms) end
     elseif not is_strict and string.find(info, address .. 'state=online', 1, true) then
       -- It is connected but behind. Without a rating, each time it fell behind would cause a pause.
+      if ratings[address] == 0 then change('near_left_at', now) end
       ratings[address] = now + LAGGING_MS
     end
   end

@@ -79,6 +79,10 @@ def backdate(primary: Server, by_ms: int, meta: str = META) -> None:
     )
 
 
+def near_replicas(primary: Server) -> int:
+    return int(primary.ask("HGET", META, "ratings").count(b"@0"))
+
+
 def has_task(server: Server, task_id: str, namespace: str = "main") -> bool:
     return bool(server.ask("EXISTS", keys.task(keys.root(namespace, 0), task_id)))
 
@@ -177,6 +181,8 @@ def test_a_promoted_replica_is_still_required_by_the_old_primary(own_trio: Trio)
 def test_a_replica_that_has_lagged_is_ignored_for_a_while(pair: Pair) -> None:
     """Otherwise calls would pause each time that it falls behind."""
     with waiting_client(pair.master.url) as client:
+        (replica,) = plan_of(client).required
+        plan_of(client, near=replica)
         with frozen(pair.replica):
             wait_until(lambda: plan_of(client) and read_status(client.engine).replicas == 0)
             backdate(pair.master, 6000)
@@ -187,6 +193,7 @@ def test_a_replica_that_has_lagged_is_ignored_for_a_while(pair: Pair) -> None:
         expired = re.sub(rb"@\d+", b"@1", pair.master.ask("HGET", META, "ratings"))
         pair.master.ask("HSET", META, "ratings", expired)
         wait_until(lambda: plan_of(client).status == "wait")
+        assert plan_of(client, far=replica).required == [replica]  # The same load may continue.
 
 
 def test_replicas_that_never_confirm_quickly_are_ignored(
@@ -214,6 +221,43 @@ def test_a_near_replica_stays_near(
 
         assert len(replicas) == 2
         assert sorted(plan_of(client, far=b" ".join(replicas)).required) == replicas
+
+
+@pytest.mark.parametrize("event", ["restart", "failover"])
+def test_a_shard_with_near_replicas_is_slow_to_take_a_newcomer_for_far(
+    pair: Pair, event: str
+) -> None:
+    """The servers are busiest after such an event, and the next failover must lose nothing."""
+    with connect(pair.master.url) as client:
+        (replica,) = plan_of(client).required
+        plan_of(client, near=replica)
+        if event == "restart":
+            pair.replica.kill9()
+            wait_until(lambda: plan_of(client) and not near_replicas(pair.master))
+    primary, newcomer = pair.master, pair.replica
+    if event == "failover":
+        wait_for_replication(primary)
+        promote(pair)
+        primary, newcomer = newcomer, primary
+        newcomer.settings["replicaof"] = f"127.0.0.1 {primary.port}"
+    newcomer.start()
+    wait_for_replication(primary)
+
+    with connect(primary.url) as client:
+        (replica,) = wait_until(lambda: plan_of(client).unrated)
+        assert plan_of(client, far=replica).required == [replica]
+
+        primary.ask("HINCRBY", META, "near_left_at", -600_000)
+        assert plan_of(client, far=replica).status == "lost"
+
+
+def test_a_far_replica_is_ignored_again_after_a_failover(trio: Trio, namespace: str) -> None:
+    with connect(trio.master.url, namespace=namespace) as client:
+        near, far = plan_of(client).unrated
+        plan_of(client, near=near, far=far)
+        trio.master.ask("HSET", meta_key(namespace), "replication_id", "another")
+
+        assert plan_of(client, far=far).required == [near]
 
 
 def test_a_far_replica_does_not_end_the_wait_for_a_near_one(trio: Trio, namespace: str) -> None:

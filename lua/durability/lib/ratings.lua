@@ -20,6 +20,16 @@ local function read_ratings(text, replication)
   return ratings
 end
 
+-- Returns whether all replicas in a stored text were near, and one of them is not in `ratings`.
+local function has_near_replica_left(text, ratings)
+  local has_left = false
+  for address, digits in string.gmatch(text or '', '(%S*)@(%d+)') do
+    if digits ~= '0' then return false end
+    has_left = has_left or not ratings[address]
+  end
+  return has_left
+end
+
 -- Rates the addresses in a text, unless they have a rating. So a near replica stays near, and a
 -- busy primary does not end the waiting.
 local function add_ratings(ratings, addresses, rating)
@@ -50,6 +60,7 @@ end
 
 return {
   read_ratings = read_ratings,
+  has_near_replica_left = has_near_replica_left,
   add_ratings = add_ratings,
   encode_ratings = encode_ratings,
   is_ignored = is_ignored,
