@@ -41,8 +41,7 @@ Fields of HASH meta:
   required         "<address>@<time>" for each replica that must confirm, separated by spaces. The
                    time in ms says since when the replica is missing, and is 0 if it keeps up
   ratings          see durability/lib/ratings
-  near_left_at     when a near replica last lagged, or, while all were near, disconnected or got a
-                   new primary
+  all_near_until   when a failover, a disconnect or a lag last ended a time with only near replicas
   protected        1 while calls wait for all connected replicas; see engine/check_data_loss
   was_protected    the last value of `protected` that this server got from the previous primary
   stalled_at       when a missing replica last held up calls; see durability/lib/last_stall
@@ -54,7 +53,7 @@ Fields of HASH meta:
 --- @import now, now_us from lib/clock
 --- @import is_allowed, try from lib/optional_commands
 --- @import add_ratings, encode_ratings, is_ignored, read_ratings from durability/lib/ratings
---- @import has_near_replica_left, without_ignored from durability/lib/ratings
+--- @import were_all_near_until_now, without_ignored from durability/lib/ratings
 --- @import info_value, replicas_at, replication_info from durability/lib/replicas
 
 local META_KEY = KEYS[1] .. 'meta'
@@ -112,23 +111,22 @@ local function change(field, value)
   changes[#changes + 1] = value
 end
 
+local sampled_at, expected_offset = read_own('sampled_at', 'expected_offset')
+local stored_ratings, all_near_until =
+  unpack(redis.call('HMGET', META_KEY, 'ratings', 'all_near_until'))
+
 local function rate_replicas()
-  local stored, near_left_at = unpack(redis.call('HMGET', META_KEY, 'ratings', 'near_left_at'))
-  local rated = read_ratings(is_same_server and stored, info)
-  if has_near_replica_left(stored, rated) then
-    near_left_at = now
-    change('near_left_at', now)
-  end
+  local rated = read_ratings(is_same_server and stored_ratings, info)
   add_ratings(rated, ARG.near, 0)
+  if were_all_near_until_now(stored_ratings, rated) then all_near_until = now end
   -- The load after a failover or a full sync can make a near replica seem far away. Ignoring it
   -- would let the next failover lose writes, so it gets much longer to confirm quickly.
-  if math.abs(now - (tonumber(near_left_at) or 0)) >= FAR_MS then
+  if math.abs(now - (tonumber(all_near_until) or 0)) >= FAR_MS then
     add_ratings(rated, ARG.far, now + FAR_MS)
   end
   return rated
 end
 
-local sampled_at, expected_offset = read_own('sampled_at', 'expected_offset')
 local ratings = is_strict and {} or rate_replicas()
 
 local function add_required(address, missing_since)
@@ -183,7 +181,6 @@ local function require_known_replicas(keeping_up, stored_entries, grace_ms)
       if not is_ignored(ratings, address) then add_required(address, since_ms) end
     elseif not is_strict and string.find(info, address .. 'state=online', 1, true) then
       -- It is connected but behind. Without a rating, each time it fell behind would cause a pause.
-      if ratings[address] == 0 then change('near_left_at', now) end
       ratings[address] = now + LAGGING_MS
     end
   end
@@ -197,6 +194,7 @@ local function store_state(keeping_up)
   if not is_same_server then change('was_protected', protected or 0) end
   change('protected', #required >= math.max(#replicas_at(info, 0), 1) and 1 or 0)
   change('required', table.concat(required_entries, ' '))
+  if were_all_near_until_now(stored_ratings, ratings) then change('all_near_until', now) end
   change('ratings', encode_ratings(ratings))
   -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
   if not try('PERSIST', META_KEY) then return false end

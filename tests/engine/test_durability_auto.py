@@ -247,7 +247,7 @@ def test_a_shard_with_near_replicas_is_slow_to_take_a_newcomer_for_far(
         (replica,) = wait_until(lambda: plan_of(client).unrated)
         assert plan_of(client, far=replica).required == [replica]
 
-        primary.ask("HINCRBY", META, "near_left_at", -600_000)
+        primary.ask("HINCRBY", META, "all_near_until", -600_000)
         assert plan_of(client, far=replica).status == "lost"
 
 
@@ -258,6 +258,21 @@ def test_a_far_replica_is_ignored_again_after_a_failover(trio: Trio, namespace: 
         trio.master.ask("HSET", meta_key(namespace), "replication_id", "another")
 
         assert plan_of(client, far=far).required == [near]
+
+
+def test_a_far_replica_is_ignored_again_after_a_near_one_has_lagged(own_trio: Trio) -> None:
+    with connect(own_trio.master.url) as client:
+        near, far = plan_of(client).unrated
+        plan_of(client, near=near, far=far)
+        replicas = own_trio.replica, own_trio.second_replica
+        (near_server,) = [one for one in replicas if b"port=%d," % one.port in near]
+        with frozen(near_server):
+            wait_until(lambda: plan_of(client) and read_status(client.engine).replicas == 1)
+            backdate(own_trio.master, 6000)
+            assert plan_of(client).status == "lost"
+        own_trio.master.ask("HSET", META, "ratings", far + b"@1")
+
+        assert far not in plan_of(client, far=far).required
 
 
 def test_a_far_replica_does_not_end_the_wait_for_a_near_one(trio: Trio, namespace: str) -> None:

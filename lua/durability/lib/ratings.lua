@@ -20,14 +20,14 @@ local function read_ratings(text, replication)
   return ratings
 end
 
--- Returns whether all replicas in a stored text were near, and one of them is not in `ratings`.
-local function has_near_replica_left(text, ratings)
-  local has_left = false
+-- Returns whether a stored text has only near replicas, and `ratings` no longer has one as near.
+local function were_all_near_until_now(text, ratings)
+  local has_changed = false
   for address, digits in string.gmatch(text or '', '(%S*)@(%d+)') do
     if digits ~= '0' then return false end
-    has_left = has_left or not ratings[address]
+    has_changed = has_changed or ratings[address] ~= 0
   end
-  return has_left
+  return has_changed
 end
 
 -- Rates the addresses in a text, unless they have a rating. So a near replica stays near, and a
@@ -60,7 +60,7 @@ end
 
 return {
   read_ratings = read_ratings,
-  has_near_replica_left = has_near_replica_left,
+  were_all_near_until_now = were_all_near_until_now,
   add_ratings = add_ratings,
   encode_ratings = encode_ratings,
   is_ignored = is_ignored,

@@ -31,9 +31,9 @@ def durability_command(cli: GlobalOptions, *, state: str | None) -> None:
     Calls wait for all near replicas that keep up. A replica is near once it has confirmed within 20
     ms, and stays near while it is connected, however busy the primary is. A replica that never
     confirms within 20 ms is ignored after a few seconds, and measured again after ten minutes.
-    Where all replicas were near, one that connects after a failover or a restart gets ten minutes
-    to confirm that quickly. If a connected replica falls behind, calls pause once, and then ignore
-    it for a minute.
+    Where all replicas were near, none is ignored for that reason in the ten minutes after a
+    failover, a disconnect or a lag. If a connected replica falls behind, calls pause once, and then
+    ignore it for a minute.
 
     When a replica dies or freezes, calls pause for five to seven seconds, because coordq cannot
     know whether it has failed or has been promoted. The pause does not count towards
