@@ -146,7 +146,7 @@ async def end_writes(ctx: Context, *, may_write: bool) -> None:
         return
     # `finally` blocks, and steps that were interrupted, may have removed files.
     has_removed_files = run.written_files.note_removals()
-    has_entries = run.note_end() or has_removed_files or run.steps.has_cancelled_tool
+    has_entries = run.note_end() or has_removed_files or run.steps.has_cancelled_step
     await run.writer.close(may_write=may_write, sends_entries=has_entries)
     if run.steps.limits is not None:
         await run.steps.limits.withdraw_and_flush(timeout_s=1.0)

@@ -117,7 +117,7 @@ class Entry:
 
     It is set only if the handler runs concurrent branches, as with `asyncio.gather`.
     """
-    skipped: int = 0
+    skipped_entries: int = 0
     """For a parallel call, the number of leading entries that a checkpoint has let its run skip."""
     attempt: int = 0
     """The step's attempt number, counting from 1."""

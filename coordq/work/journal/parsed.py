@@ -371,7 +371,8 @@ class ParsedJournal:
         `number` is the position of the step's last entry in the journal. Returns the last entry of
         each discarded call, in journal order.
         """
-        calls = {entry.call: entry for entry in self.last_attempts()} | self.outcomes
+        interrupted = [entry for entry in self.interrupted_steps() if entry.call in kept]
+        calls = {entry.call: entry for entry in interrupted + self.last_attempts()} | self.outcomes
         dropped = {
             call
             for call, entry in calls.items()
@@ -494,6 +495,11 @@ class ParsedJournal:
         last_call = max((call.number for call in self.calls()), default=0)
         later = (patch for patch in self.patches.values() if patch.number > last_call)
         return {patch.id for patch in later if read_json(patch.body)}
+
+    def interrupted_steps(self) -> list[Entry]:
+        """Returns the steps that were cancelled, unless the handler has continued after that."""
+        cancelled = (entry for entry in self._tentative.values() if entry.status == CANCELLED)
+        return [entry for entry in cancelled if entry.kind == STEP]
 
     def last_attempts(self) -> list[Entry]:
         """Returns the last entry of each step, in the order of the journal."""

@@ -157,7 +157,7 @@ class DurableCall:
             parent=self.scope.step_id,
             parallel=is_parallel,
             after=self.after,
-            skipped=self.scope.run.checkpoints.skipped_entries if is_parallel else 0,
+            skipped_entries=self.scope.run.checkpoints.skipped_entries if is_parallel else 0,
             optional=is_optional or self.outside_error is not None,
             tracks_sends=not self._received_before and not self.scope.run.journal.outcomes,
             body=body,

@@ -586,3 +586,36 @@ def test_a_step_that_got_a_dropped_result_from_a_checkpoint_is_dropped(
 
     assert {"pay", "log"} <= set(app.tasks.preview_retry(task_id, from_step="quote").steps)
     assert app.rewind(task_id, "quote") == 2
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_step_that_a_failure_has_interrupted_keeps_its_key(app: App, *, is_nested: bool) -> None:
+    """It may have had its effect, and would not run again if it had finished."""
+
+    async def body(ctx: Context) -> None:
+        has_booked = asyncio.Event()
+
+        async def book() -> None:
+            app.keys["book"].append(ctx.idempotency_key)
+            has_booked.set()
+            if len(app.keys["book"]) == 1:
+                await asyncio.Event().wait()
+
+        async def book_in_a_step() -> None:
+            await ctx.step("inner", book)
+
+        async def refund() -> None:
+            await has_booked.wait()
+            if len(app.keys["book"]) == 1:
+                raise ConnectionError("no answer")
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step("book", book_in_a_step if is_nested else book))
+            group.create_task(ctx.step("refund", refund))
+
+    task_id = app.start(body, "failed")
+
+    app.rewind(task_id, "refund")
+
+    first, second = app.keys["book"]
+    assert first == second

@@ -110,7 +110,7 @@ def test_blocked_thread_does_not_keep_the_worker_from_ending(
 
 
 def test_a_stopping_child_has_time_to_spare_before_it_is_killed() -> None:
-    """A busy machine needs that time, or a worker with a blocked thread exits with code 1."""
+    """A busy machine needs that time, as do the hooks of a task with a blocked thread."""
     longest_wait_s = drain.CANCELLED_S + drain.FINALLY_S + drain.LAST_COMMIT_S
 
     assert shutdown.STOP_S - longest_wait_s >= 2.5

@@ -39,8 +39,8 @@ class RewindPreview(JSONFields):
     Such a retry is a *rewind*. It drops the chosen step and everything after it, in the order in
     which `coordq show` lists the steps. A parallel step that began before the chosen one ended is
     kept if it has succeeded, unless the files of a workspace have changed in between. When one tool
-    of an agent's turn fails, a sync tool beside it finishes and keeps its result. An async tool
-    that the framework interrupts is listed as cancelled, and runs again with the same
+    of an agent's turn fails, a sync tool beside it finishes and keeps its result. An async tool or
+    a parallel step that the failure has interrupted runs again with the same
     `ctx.idempotency_key`. After `ctx.continue_as_new`, only the steps since that call are left.
 
     **What happens to the rest.**
@@ -175,13 +175,15 @@ def find_step(task_id: str, journal: ParsedJournal, name: str) -> Entry:
 
 
 def calls_beside(journal: ParsedJournal, step: Entry, since: int) -> list[str]:
-    """Returns the steps that ran in parallel with `step` and have not failed, and their calls.
+    """Returns the steps that ran in parallel with `step`, and their calls, unless they have failed.
 
-    The handler made them before it had the outcome of `step`, so they cannot depend on it. Only
+    The handler made them before it had the outcome of `step`, so they cannot depend on it. They
+    keep their results, or their idempotency keys if they were interrupted or awaited a retry. Only
     entries after the number `since` are considered.
     """
     kept: list[Entry] = []
-    calls = {entry.call: entry for entry in journal.calls() + journal.last_attempts()}
+    entries = journal.interrupted_steps() + journal.calls() + journal.last_attempts()
+    calls = {entry.call: entry for entry in entries}
     later = [entry for entry in calls.values() if entry.number >= since]
     later.sort(key=lambda entry: entry.number)
     # From the first change on, a step would restore files that the dropped steps have written.
@@ -206,7 +208,7 @@ def _is_beside(journal: ParsedJournal, entry: Entry, step: Entry) -> bool:
     if attempts := journal.retries.get(entry.call):
         entry = attempts[min(attempts)]  # The first attempt tells when the handler made the call.
     # A run that has skipped `step` may have got its outcome through `ctx.state`.
-    if not entry.parallel or entry.skipped >= step.number:
+    if not entry.parallel or entry.skipped_entries >= step.number:
         return False
     if entry.after:
         received = journal.outcomes.get(entry.after)

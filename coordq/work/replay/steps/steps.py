@@ -305,8 +305,8 @@ class Steps:
         self.timeouts: dict[StepCall, asyncio.Timeout] = {}
         """The timeouts of the running steps."""
         self._loop_of_timeouts: asyncio.AbstractEventLoop | None = None
-        self.has_cancelled_tool = False
-        """Whether a tool was cancelled. Its entry is then stored for the timeline, in any case."""
+        self.has_cancelled_step = False
+        """Whether a step was cancelled. Its entry is then stored, for rewinds and the timeline."""
         self.spent_tokens = 0.0
         """The tokens that steps have reported with `ctx.spend` in this run."""
         self.limits: StepLimits | None = None
@@ -825,8 +825,7 @@ class Steps:
             self._run.output.earlier_emitters.discard(step.id)
         else:
             step.scope.close(step, outcome)
-            if isinstance(outcome, asyncio.CancelledError) and step.summary:
-                self.has_cancelled_tool |= step.summary.kind == "tool"
+            self.has_cancelled_step |= isinstance(outcome, asyncio.CancelledError)
         if step.parent is None and not step.section_id:
             self._run.checkpoints.completed(f"step {step.key}")
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
