@@ -366,9 +366,13 @@ async def integrations(run: ScenarioRun) -> None:
 
 @with_values
 async def durability(run: ScenarioRun) -> None:
-    """The scripts of the wait for replicas, on a shard that no client uses."""
+    """The scripts for replicas, snapshots and a move to etcd, on a shard that no client uses."""
     shard = run.client.engine.shards
     with skip_replica_wait():
         await run.call(Call("durability/set", shard, ("replicas",), id))
         await run.call(Call("durability/prepare_wait", shard, (1, 0, 1, "", ""), id))
         await run.call(Call("durability/get", shard, (), id))
+        await run.call(Call("engine/check_snapshot_rights", shard, (), id))
+        await run.call(Call("engine/take_snapshot_turn", shard, (), id))
+        await run.call(Call("engine/note_lifted_stop", shard, ("",), id))
+        await run.call(Call("consensus/announce_store", shard, ("etcd://etcd:2379",), id))
