@@ -122,7 +122,7 @@ def test_every_connection_has_keepalive(redis_url: str, namespace: str) -> None:
         async with await open_async_engine(redis_url, namespace=namespace) as engine:
             link = await engine.connect(0)
             assert isinstance(link, AsyncSocketConnection)
-            check_keepalive(link._transport.get_extra_info("socket"))
+            check_keepalive(link._protocol.transport.get_extra_info("socket"))
             await link.close()
 
     asyncio.run(run_all())
