@@ -31,9 +31,10 @@ while True:
     print(flush=True)
 """
 FORKER = """
-import coordq, gc, os, sys
+import coordq, gc, os, sys, warnings
 from coordq.errors import ClientClosed
 from tests.coordination.plans.test_races import editing
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 client = coordq.connect(sys.argv[1], namespace=sys.argv[2])
 ada, bob = (client.plans.open("p", me=me) for me in ("ada", "bob"))
 with editing(ada), editing(bob):
