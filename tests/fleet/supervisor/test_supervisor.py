@@ -278,7 +278,8 @@ def fetch(supervisor: SupervisorProcess, path: str) -> tuple[int, dict[str, Any]
         with urlopen(url + path, timeout=30) as answer:  # noqa: S310 - our own loopback
             return answer.status, json.load(answer)
     except HTTPError as error:
-        return error.code, json.load(error)
+        with error:
+            return error.code, json.load(error)
 
 
 @pytest.mark.long

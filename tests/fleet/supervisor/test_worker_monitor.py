@@ -50,7 +50,8 @@ def is_ready(worker: WorkerProcess) -> bool:
     try:
         with urlopen(url, timeout=30) as reply:  # noqa: S310 - our own, on loopback
             return bool(reply.status == 200)
-    except HTTPError:
+    except HTTPError as error:
+        error.close()
         return False
 
 

@@ -124,3 +124,10 @@ def task_id(job: Job) -> str:
     found = wait_until(lambda: job.connection.hget(job.key, "coordq_task"), what="a task")
     assert isinstance(found, bytes)
     return found.decode()
+
+
+def is_gone(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except OSError:
+        return True

@@ -84,7 +84,8 @@ def library(
 ) -> Iterator[str]:
     """Writes one side of the page into the working directory, and starts a Redis for it."""
     name = request.param
-    blocks = re.findall(rf"(?s)```python\n# {name}\n(.*?)```", pages.read_page("start/from-celery"))
+    recipes = pages.read_page("start/from-celery").partition("## Row by row")[0]
+    blocks = re.findall(rf"(?s)```python\n# {name}\n(.*?)```", recipes)
     (tmp_path / "recipes.py").write_text("\n".join(["from shop import *", PRELUDES[name], *blocks]))
     shutil.copy(Path(__file__).with_name("celery_shop.py"), tmp_path / "shop.py")
     monkeypatch.chdir(tmp_path)

@@ -21,6 +21,7 @@ from tests.integrations.rq.support import (
     RQWorkerProcess,
     callbacks,
     failure_of,
+    is_gone,
     result_of,
     runs,
     task_id,
@@ -35,13 +36,6 @@ WITH_CALLBACKS = {
     "on_success": Callback("jobs.on_success"),
     "on_failure": Callback("jobs.on_failure"),
 }
-
-
-def is_gone(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
-    except OSError:
-        return True
 
 
 def kill_with_horse(worker: RQWorkerProcess, horse: int) -> None:

@@ -22,6 +22,7 @@ from coordq.integrations.rq.worker.child_main import ChildWorker
 from tests.integrations.rq.support import (
     FAST_LEASE,
     NewWorker,
+    is_gone,
     result_of,
     runs,
     task_id,
@@ -144,8 +145,10 @@ def test_a_job_without_a_horse_is_ended_too(new_worker: NewWorker, queue: Queue,
     worker.signal(signal.SIGSTOP if end == "lease" else signal.SIGTERM)
 
     if end == "lease":
-        stat = Path(f"/proc/{child}/stat")
-        wait_until(lambda: ") Z" in stat.read_text(), what="the end of the child")
+        new_worker(*FAST_LEASE)
+        wait_until(lambda: len(runs(job)) == 2, what="the takeover")
+        worker.signal(signal.SIGCONT)
+        wait_until(lambda: is_gone(child), what="the end of the child")
     else:
         assert (worker.wait(), queue.job_ids) == (0, [job.id])
 
