@@ -21,6 +21,7 @@ Returns  {cursor, rows}, with this row for each breaker:
          breakers/lib/breaker describes the other fields.
 ]]
 --- @import THRESHOLDS, load_breaker from breakers/lib/breaker
+--- @import try from lib/optional_commands
 
 local SUBJECTS_MAX = 1000
 local PAGE = 50
@@ -59,7 +60,7 @@ for at, subject in string.gmatch(subjects, '()([^ ]+)') do
   if are_named or redis.call('TYPE', KEYS[1] .. 'breaker:' .. subject).ok == 'hash' then
     breaker = load_breaker(subject, true)
   end
-  if not breaker.known then redis.call('ZREM', index, subject) end -- The breaker has expired.
+  if not breaker.known then try('ZREM', index, subject) end -- The breaker has expired.
   if breaker.known or are_named then rows[#rows + 1] = describe(subject, breaker) end
 end
 return { '', rows }

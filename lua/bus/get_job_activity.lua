@@ -15,6 +15,7 @@ Returns  {is_busy, last, deleted_ms, state, flow}
          flow        the state of the flow that has the job's ID, or ""
 ]]
 --- @import now from lib/clock
+--- @import try from lib/optional_commands
 --- @import is_session from bus/lib/is_session
 --- @import load_log from jobs/lib/log
 --- @import participants_of from sessions/lib/session
@@ -30,7 +31,7 @@ local function has_unfinished_member()
     if is_unfinished(id) then return true end
   end
   -- A worker of 0.5.0 ends a task without removing it. A user who may only read cannot do so either.
-  return #ids == MEMBERS_MAX and tonumber(redis.pcall('ZREM', key, unpack(ids))) ~= nil
+  return #ids == MEMBERS_MAX and try('ZREM', key, unpack(ids)) ~= nil
 end
 
 -- A transcript keeps its turns, so look for a participant that holds a turn or has yet to read one.

@@ -52,6 +52,9 @@ def shop(server_binary: Path) -> Iterator[RestrictedShop]:
             tasks, flows = sample.add_tasks(writer), sample.add_flows(writer)
             session = sample.add_agents(writer)
             sample.add_plan_and_memory(writer)
+            with writer.bus.subscribe("mail", group="senders") as messages:
+                writer.bus.publish("mail", "hello")
+                next(iter(messages)).reject("no such address")
             writer.schedules.add("prices", "prepare", every="1h")
             writer.schedules.trigger("prices")
             yield RestrictedShop(server, urls, tasks, flows, session)
