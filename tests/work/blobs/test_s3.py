@@ -8,11 +8,10 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
-from urllib.request import Request, urlopen
 
+import httpx
 import pytest
 
 import coordq
@@ -86,9 +85,10 @@ class S3Server:
 
     @staticmethod
     def _answers(url: str, method: str = "GET") -> bool:
-        with suppress(OSError), urlopen(Request(url, method=method), timeout=5):  # noqa: S310 - loopback
-            return True
-        return False
+        try:
+            return httpx.request(method, url, timeout=5, trust_env=False).is_success
+        except httpx.TransportError:
+            return False
 
 
 @pytest.fixture(scope="module")

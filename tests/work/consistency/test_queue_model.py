@@ -368,6 +368,8 @@ class QueueMachine(ModelMachine):
             for each in self.tasks.values()
             if each.queue == queue and each.state in {TaskState.READY, TaskState.SCHEDULED}
         ]
+        if not any(each.queue == queue for each in self.tasks.values()):
+            return  # The queue may not exist, which is an error.
         assert self.shard.purge(queue) == (len(doomed), False)
         for each in doomed:
             each.is_purged = True

@@ -76,7 +76,7 @@ class LimitsMachine(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(NAMES))
     def take_limit_away(self, name: str) -> None:
-        """Delete a limit; its tasks continue."""
+        """Delete a limit; its tasks wait until it is set again."""
         self.shard.run(calls.delete_limit(0, name))
         self.shard.run(calls.release_waiting(0, name))
         self.most.pop(name, None)
@@ -169,6 +169,8 @@ class LimitsMachine(RuleBasedStateMachine):
 
     def drain(self) -> None:
         """Let time pass and run tasks until all have ended."""
+        for name in {"a", "b"} - self.most.keys():  # Tasks wait for a limit that is not set.
+            allow(self.shard, name, unlimited=True)
         for _ in range(400):
             for claim in self.held:
                 self.shard.finish_one(claim)

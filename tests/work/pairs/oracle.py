@@ -13,6 +13,7 @@ from coordq.engine import keys
 from coordq.engine.codes import DUE
 from coordq.errors import Refused
 from coordq.testing import check_replay
+from coordq.work.jobs.keys import job_log, job_logs
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.options.model import DEFAULTS, make_template
 from tests.lua_keys import lua_key
@@ -51,9 +52,10 @@ LASTING_KEYS = {
     *("catalog", "catalog-agent", "catalog-schemas", "catalog-tasks", "catalog-versions"),
     *("catalog-applications", "catalog-manifests", "catalog-sequence"),
     *("catalog-workers", "blobs", "blob-counts", "blob-holds", "blobs-purged"),
+    *("blob-origins", "worker-leases", "job-logs"),
 }
 """The kinds of key that belong to the namespace. All others have to expire or to be deleted."""
-OUTLIVING_KEYS = {"gone", "known-id", "log", "log-nonce", "progress"}
+OUTLIVING_KEYS = {"bill", "gone", "known-id", "log", "log-nonce", "progress"}
 """The kinds of key that belong to a task, and expire later than its record."""
 
 
@@ -352,13 +354,16 @@ def leftover_keys(client: Client) -> list[str]:
     leftovers = []
     for shard in range(client.engine.shards):
         root = keys.root(client.namespace, shard)
-        for name in _texts(client, shard, "KEYS", f"{root}*"):
+        names = _texts(client, shard, "KEYS", f"{root}*")
+        job_ids = _texts(client, shard, "ZRANGE", job_logs(root), 0, -1)
+        logs_to_review = {job_log(root, job_id) for job_id in job_ids}
+        for name in names:
             kind, _, rest = name.removeprefix(root).partition(":")
             if kind == "due":
                 members = _texts(client, shard, "ZRANGE", name, 0, -1)
                 timers = [member for member in members if not member.startswith(DUE.RETENTION)]
                 leftovers += [f"The timer {timer} stays." for timer in timers]
-            elif kind in LASTING_KEYS or rest in retained:
+            elif kind in LASTING_KEYS or rest in retained or name in logs_to_review:
                 continue
             elif client.engine.execute(shard, "PTTL", name) == -1:
                 leftovers.append(f"The key {name} stays: {_content(client, shard, name)!r:.300}")
