@@ -87,7 +87,7 @@ def test_burst_runs_the_task_of_the_last_worker_that_died(
         wait_until(lambda: started(gate), what="the first run")
         worker.signal_all(signal.SIGKILL)
     gate.touch()
-    leases = keys.lease(keys.root(client.namespace, shard_of(task.id)))
+    leases = keys.worker_leases(keys.root(client.namespace, shard_of(task.id)))
     with redis.Redis.from_url(redis_url) as plain:
         wait_until(lambda: plain.zcount(leases, 0, plain.time()[0] * 1000), what="the lease's end")
 
