@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 
+import coordq
 from tests.upgrade.releases import CHECKSUMS, COMMITS, FOLDER
 
 
@@ -15,6 +16,12 @@ def test_no_recording_is_changed_or_missing() -> None:
     }
 
     assert found == CHECKSUMS
+
+
+def test_this_version_is_recorded() -> None:
+    version = coordq.__version__
+
+    assert {f"{version}.zip", f"{version}-stores.zip"} <= CHECKSUMS.keys()
 
 
 def test_each_release_has_a_full_hash_and_its_recordings() -> None:
