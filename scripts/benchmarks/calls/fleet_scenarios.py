@@ -375,4 +375,5 @@ async def durability(run: ScenarioRun) -> None:
         await run.call(Call("engine/check_snapshot_rights", shard, (), id))
         await run.call(Call("engine/take_snapshot_turn", shard, (), id))
         await run.call(Call("engine/note_lifted_stop", shard, ("",), id))
+        await run.call(Call("engine/copy_info", shard, ("\nrole:master",), id))
         await run.call(Call("consensus/announce_store", shard, ("etcd://etcd:2379",), id))
