@@ -1,4 +1,4 @@
-"""The check of a partition finds broken guarantees, and excuses only what is allowed."""
+"""The check of a partition finds broken guarantees."""
 
 from __future__ import annotations
 
@@ -67,25 +67,15 @@ def test_a_correct_history_has_no_violations(case: Case) -> None:
     assert case.check_tasks().violations == []
 
 
-def test_tasks_taken_by_the_minority_alone_may_be_lost(case: Case) -> None:
-    """Replication is asynchronous: the loss is counted, but it is no violation."""
-    case.add_line("a", "gone", SPLIT + 500)
-    case.events.append(event(21_000, "gone", "stale-outcome"))
-
-    result = case.check_tasks()
-
-    assert result.violations == []
-    assert result.facts["acknowledged by A during the split, and lost (the limit)"] == 1
-
-
 @pytest.mark.parametrize(
     ("side", "ms"),
     [
         pytest.param("b", 15_000, id="B took it"),
+        pytest.param("a", SPLIT + 500, id="A took it alone"),
         pytest.param("a", 5_000, id="long before the split"),
     ],
 )
-def test_other_acknowledged_tasks_may_not_be_lost(case: Case, side: str, ms: int) -> None:
+def test_no_acknowledged_task_may_be_lost(case: Case, side: str, ms: int) -> None:
     """The task was acknowledged, and no event names it."""
     case.add_line(side, "gone", ms)
 

@@ -5,15 +5,15 @@ three Sentinels, one supervisor, two of five workers, and a producer. Side B has
 Sentinels, two supervisors, three workers, and a producer.
 
   whole   everybody works
-  split   the link is cut. A sees that most of the fleet is gone, and becomes read-only: it rejects
-          new tasks, but answers queries and takes the results of running tasks. B promotes a
-          replica, elects a leader with a higher epoch, and continues
+  split   the link is cut. A has no replica to confirm its calls. It sees that most of the fleet is
+          gone, and becomes read-only. B promotes a replica, elects a leader with a higher epoch,
+          and continues
   heal    the link is back. A's Redis follows B's, A's workers join as new incarnations, their late
           results are refused, and one event says what each side did
-  result  nothing that B acknowledged is lost, and nothing is committed twice. What A acknowledged
-          alone and lost is counted: that is the limit of asynchronous replication.
-          With --min-replicas A's Redis refuses to write alone
-          (min-replicas-to-write 1, min-replicas-max-lag 2), which reduces that number
+  result  nothing that either side acknowledged is lost, and nothing is committed twice
+
+With --min-replicas A's Redis refuses to write alone (min-replicas-to-write 1 and
+min-replicas-max-lag 2).
 
 With --consensus A has one of three voters and every leader: that of the supervisors, that of an
 application, and etcd's. A client on each side writes and reads a register and a log, campaigns, and
@@ -49,6 +49,7 @@ from chaos.drills.partition_voters import start_voters
 from chaos.drills.split_network import SKIPPED, SplitNetwork, enter
 from coordq.base import clock
 from coordq.coordination.gossip.keyring import new_key
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import TaskState
@@ -287,19 +288,13 @@ def _stopped(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> bool:
 
 def inspect_both_sides(fleet: SplitFleet, times: partition_tasks.PartitionTimes) -> None:
     """Prints what users see on each side while they are separated."""
-    fleet.output.title("apart: A rejects new tasks and ends running ones, B works")
+    fleet.output.title("apart: A rejects new tasks, B works")
     a, b = (reader.client for reader in fleet.readers)
     try:
         a.tasks.enqueue("sleep", {"seconds": 0.1})
     except CoordqError as error:
         fleet.output.say("A", f"enqueue answers {error.code}: {error}")
     fleet.output.say("A", f"queries are answered: {_counts(_queue(a))}")
-    if not fleet.options.min_replicas:  # otherwise not even an outcome can be written
-        fleet.until(lambda: _queue(a).running == 0, "what runs at A ends")
-        ended = sum(
-            e.kind == "succeeded" and e.ms > times.read_only for e in fleet.readers[0].events
-        )
-        fleet.output.say("A", f"{ended} tasks that ran have ended, their results were taken")
     done = fleet.until(lambda: fleet.readers[1].first("succeeded", times.cut), "B works")
     fleet.output.say("B", "the first task since the split is done", done.ms)
     acknowledged = fleet.until(lambda: _first_ack(fleet, times.cut), "B takes tasks")
@@ -484,7 +479,8 @@ def main() -> int:
         return code
     end_on_signals()
     try:
-        return 0 if run(options) else 1
+        with skip_replica_wait():  # This process watches A, where no replica confirms a read.
+            return 0 if run(options) else 1
     except TimeoutError as error:
         print(f"     NOT  {error}; --logs FOLDER keeps the logs")
         return 1

@@ -160,17 +160,12 @@ def _check_acknowledged(
     last: dict[str, Event],
     committed: Counter[str],
 ) -> None:
-    """Every acknowledged task must be known and done, unless only the minority had it."""
+    """Every acknowledged task must be known and done."""
     lost = [line for line in acknowledged if line["id"] not in last]
     result.facts["acknowledged"] = len(acknowledged)
-    excused = [
-        line for line in lost if line["side"] == "a" and line["ms"] >= times.split - MARGIN_MS
-    ]
-    result.facts["acknowledged by A during the split, and lost (the limit)"] = len(excused)
     for line in lost:
-        if line not in excused:
-            detail = f"acknowledged by {line['side'].upper()} {_when(line['ms'], times)}"
-            result.violations.append(f"lost: {line['id']}, {detail}")
+        detail = f"acknowledged by {line['side'].upper()} {_when(line['ms'], times)}"
+        result.violations.append(f"lost: {line['id']}, {detail}")
     for line in acknowledged:
         if line["id"] in last and not committed[line["id"]]:
             event = last[line["id"]]
@@ -204,17 +199,15 @@ def _check_rejections(
 ) -> None:
     """After it was read-only, the minority accepted nothing."""
     during_split = [line for line in records if line["side"] == "a" and line["ms"] < times.healed]
-    result.facts["refused by A as read-only"] = sum(
-        line.get("refused") == "read-only" for line in during_split
-    )
+    result.facts["refused by A"] = sum("refused" in line for line in during_split)
     late = [
         line
         for line in during_split
         if "refused" not in line and line["ms"] > times.read_only + MARGIN_MS
     ]
     result.violations += [f"taken by A although read-only: {line['id']}" for line in late]
-    if not result.facts["refused by A as read-only"]:
-        result.violations.append("A refused nothing as read-only")
+    if not result.facts["refused by A"]:
+        result.violations.append("A refused nothing")
 
 
 def _check_epochs(result: PartitionResult, surviving: list[Event]) -> None:
