@@ -19,6 +19,7 @@ import coordq
 from chaos.drills import partition_tasks
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 
 CUT_FILE: Final = "cut"
@@ -132,7 +133,9 @@ class PartitionClient:
         if value is not None:
             write(error="under-way")
         try:
-            write(result=call() if value is None else call(value))
+            # Otherwise A's missing replicas would hide whether the voters refuse a call.
+            with skip_replica_wait():
+                write(result=call() if value is None else call(value))
         except CoordqError as error:
             write(error=error.code)
             return False
