@@ -199,7 +199,8 @@ class Fleet:
             releases = {
                 name_of(one): self.workers[one.api_key].release for one in self.calls[order]
             }
-            first_of_new = "refund" if "waiting" in order else "model 2"
+            # Each call of a team goes to any worker, which may be an old one that is still there.
+            first_of_new = "refund" if "waiting" in order or self.tasks == TEAMS else "model 2"
             assert (releases[first_of_new], releases["model 3"]) == (new, new), order
             assert releases["model 0"] == old, order
             self.check_run(task_id, self.calls[order])
