@@ -61,6 +61,7 @@ CAUSES = {
     "its worker is frozen": [fault("stop-worker", WORKER)],
     "its worker is cut off": [fault("cut-worker", WORKER)],
     "a short cut in a failover": [fault("cut-worker", WORKER, 600), fault("redis-failover", None)],
+    "slow replies in a failover": [fault("slow-reply", WORKER), fault("redis-failover", None)],
     "short ones add up": [fault("cut-worker", WORKER, 600), fault("stop-worker", WORKER, 600)],
 }
 NO_CAUSES = {
@@ -69,6 +70,7 @@ NO_CAUSES = {
     "a restart of Redis": [fault("redis-kill", None)],
     "a failover": [fault("planned-failover", None)],
     "lost replies": [fault("lost-reply", WORKER)],
+    "slow replies": [fault("slow-reply", WORKER)],
     "a jump of the clock": [fault("clock-jump", WORKER)],
     "another child is killed": [fault("kill-child", SIBLING, 0)],
     "another worker is cut off": [fault("cut-worker", OTHER_WORKER)],

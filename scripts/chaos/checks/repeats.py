@@ -6,8 +6,9 @@ Anything else needs a fault that hit its own process or worker while it held the
 - a kill, or a task that has killed the worker
 - a drain or a deploy
 - freezes and cuts that add up to half of the lease, or of the visibility timeout
-- half as much of them, or of lost replies, during a failover or a short pause. Redis cannot
-  notice an outage of less than half a lease, so that time may be gone already
+- half as much of them, or of lost or slow replies, during a failover or a short pause. Redis cannot
+  notice an outage of less than half a lease, so that time may be gone already. A worker also needs
+  many replies to connect to a new primary
 
 A pause, restart or failover of Redis is no cause. The exception is a task or an ordered listener
 that was promised to run alone, which stops after any silence of that length. Such a task also has
@@ -35,7 +36,8 @@ KILLS: Final = frozenset({"kill-child", "kill-worker"})
 DRAINS: Final = frozenset({"drain-worker", "deploy"})
 FREEZES: Final = frozenset({"stop-child", "stop-worker"})
 CUTS: Final = frozenset({"cut-worker"})
-SILENCES: Final = MAY_FAIL_OVER | {"lost-reply", "slow-reply"}
+BAD_REPLIES: Final = frozenset({"lost-reply", "slow-reply"})
+SILENCES: Final = MAY_FAIL_OVER | BAD_REPLIES
 """Faults during which a worker may hear nothing from Redis, although it is not cut off."""
 OWN_OUTCOMES: Final = frozenset({"failed", "refused"})
 """After these outcomes of a listener, its message has to come again."""
@@ -88,7 +90,7 @@ class Faults:
             away += self.find(SILENCES, pid, since_ms - timeout_ms, until_ms)
         beside_failures = [
             span
-            for span in self.find(FREEZES | CUTS | {"lost-reply"}, pid, since_ms, until_ms)
+            for span in self.find(FREEZES | CUTS | BAD_REPLIES, pid, since_ms, until_ms)
             if self.find(MAY_FAIL_OVER - {"long-pause"}, pid, span.began_ms, span.ended_ms)
         ]
         return _total_ms(away) >= timeout_ms / 2 or _total_ms(beside_failures) >= timeout_ms / 4
