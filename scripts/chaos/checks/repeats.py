@@ -88,6 +88,8 @@ class Faults:
         away = self.find(FREEZES | CUTS, pid, since_ms, until_ms)
         if is_alone:  # the silence lasts beyond the fault, until a heartbeat is answered
             away += self.find(SILENCES, pid, since_ms - timeout_ms, until_ms)
+            if any(span.kind == "redis-kill" for span in away):
+                return True  # The fault ends when Redis starts, but loading its data takes longer.
         beside_failures = [
             span
             for span in self.find(FREEZES | CUTS | BAD_REPLIES, pid, since_ms, until_ms)
@@ -153,8 +155,12 @@ def _repeated_listeners(history: History, faults: Faults) -> Iterator[Violation]
             # A message may wait in its process before the run begins, even until after the next.
             since_ms = min(run.began_ms, again.began_ms) - timeout_ms + history.offset_ms
             until_ms = again.began_ms + history.offset_ms
-            is_explained = faults.explain(
-                run.pid, since_ms, until_ms, timeout_ms=timeout_ms, is_alone=group == ORDERED
+            # With equal attempts, the later run may belong to the earlier delivery.
+            pids = {run.pid, again.pid} if run.attempt == again.attempt else {run.pid}
+            is_alone = group == ORDERED
+            is_explained = any(
+                faults.explain(pid, since_ms, until_ms, timeout_ms=timeout_ms, is_alone=is_alone)
+                for pid in pids
             )
             if run.outcome in OWN_OUTCOMES or is_explained:
                 continue

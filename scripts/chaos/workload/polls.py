@@ -21,7 +21,8 @@ from coordq.work.handlers.context import Context
 VOTERS: Final = ("voter-1", "voter-2")
 ADVISER: Final = "adviser"
 POLL_MAILBOXES: Final = frozenset(f"@{name}" for name in (*VOTERS, ADVISER))
-IDLE_S: Final = 120.0
+IDLE_S: Final = 3600.0
+"""A poll that was interrupted may wait for many minutes in the backlog of a soak."""
 _OPTIONS: Final[dict[str, Any]] = {
     "visibility_timeout": VISIBILITY_S,
     "backoff": BACKOFF,
