@@ -57,6 +57,8 @@ EXTEND_MAX_S: Final = 10.0
 # An extension that fails is soon repeated, so that it arrives in the grace period after an outage.
 ANSWER_MAX_S: Final = 4.0
 RETRY_S: Final = 0.5
+LATE_MIN_S: Final = 1.0
+"""No faster reply counts as late, or a tiny visibility timeout would let no message start."""
 
 
 _EndedEntry = tuple[str, ReceivedEntry, int, str]
@@ -296,6 +298,7 @@ class ShardConsumer:
                 for route, room in routes.items()
                 if not room
             ]
+        began = clock.monotonic()
         taken = await connection.run(
             ack_and_receive(
                 self.shard,
@@ -317,7 +320,12 @@ class ShardConsumer:
         settled = (received for action, received, _, _ in batch if action not in announcements)
         self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
-        if want:
+        if taken.entries and self.held.may_expire_soon(since=began):
+            # The reply was held up, as in a partition, so another consumer may have these entries
+            # by now. Starting one could break the order of its topic.
+            for received in taken.entries:
+                self.settle(SETTLEMENT.RETURN, received)
+        elif want:
             self._receive(taken, want, again=bool(missing))
         if missing:
             await self.subscribe(missing)
@@ -418,6 +426,11 @@ class HeldMessages:
     def has_expired(self) -> bool:
         """Whether Redis has confirmed no extension for a whole visibility timeout."""
         return clock.monotonic() - self._claim_table.extended_s(self._shard) > self._visibility_s
+
+    def may_expire_soon(self, *, since: float) -> bool:
+        """Returns whether an entry delivered at that time may expire before its next extension."""
+        safe_s = self._visibility_s * (1 - 1 / EXTENSIONS)
+        return clock.monotonic() - since > max(safe_s, LATE_MIN_S)
 
     async def extend(
         self,

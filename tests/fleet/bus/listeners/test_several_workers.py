@@ -20,6 +20,7 @@ from tests.fleet.bus.listeners.message_agents import (
     send,
     unacknowledged,
 )
+from tests.proxy import LossyProxy
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import WorkerProcess
 
@@ -215,3 +216,35 @@ def test_each_message_reaches_a_version_that_knows_it(
         talk = client.sessions.open("a deploy", participants=["ada"], agent="me")
         with pytest.raises(AskFailed, match="no listener"):
             talk.ask("ada", "anything", timeout=60)
+
+
+@pytest.mark.integration
+def test_a_worker_does_not_start_a_message_that_has_reached_it_too_late(
+    start: Start, client: Client, proxy: LossyProxy, notes: ReadNotes
+) -> None:
+    """The reply is held up in a partition, while another worker handles it and the next one."""
+    listener = """
+    @agent.on("t", ordered=True, visibility_timeout=1)
+    async def work(body):
+        note(body)
+    """
+
+    def began() -> list[str]:
+        return [line[0] for line in notes("began")]
+
+    start(listener, url=proxy.url, processes=1)
+    wait_until(client.bus.groups, what="the listener's group")
+    proxy.stall(b"first")
+    for body in ("first", "second"):
+        client.bus.publish("t", body)
+    wait_until(lambda: proxy.stalled, what="the reply with the first message")
+    other = start(listener, processes=1)
+    wait_until(lambda: "second" in began(), what="the takeover")
+    other.signal(signal.SIGTERM)
+    other.wait()
+
+    proxy.resume()
+    client.bus.publish("t", "third")
+
+    wait_until(lambda: "third" in began(), what="the first worker's return")
+    assert "first" not in began()[began().index("second") :]
