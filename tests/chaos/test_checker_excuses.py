@@ -162,3 +162,15 @@ def test_a_stale_read_needs_a_lost_add_of_the_reader(
     ]
 
     assert [one.excused for one in check_memory(history, {})] == [excused]
+
+
+@pytest.mark.parametrize(("lost_ms", "excused"), [(10, True), (5, False)])
+def test_a_lost_add_of_a_known_fact_excuses_its_absence(lost_ms: int, *, excused: bool) -> None:
+    history = history_without(lost_write(f"HSET memory:known id {lost_ms}000", lost_ms))
+    history.state.entry_ids["fact"] = "id"
+    history.state.calls = [
+        MemoryCall("add", "fact", 10, 11, found=1, process=1),
+        MemoryCall("get", "fact", 20, 21, found=0, process=1),
+    ]
+
+    assert [one.excused for one in check_memory(history, {})] == [excused]
