@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 from functools import wraps
 from typing import Any
@@ -21,3 +22,5 @@ def _init(self: redis.Connection, *args: Any, **kwargs: Any) -> None:
 
 
 redis.Connection.__init__ = _init  # type: ignore[method-assign]
+# Processes that RQ's tests start in another way would not have imported this module.
+multiprocessing.set_start_method("fork", force=True)
