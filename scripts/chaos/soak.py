@@ -1,4 +1,4 @@
-"""A chaos run of twenty minutes: 200,000 tasks, 300 faults and pauses of up to 90 seconds."""
+"""A chaos run of up to an hour: 200,000 tasks, 300 faults and pauses of up to 90 seconds."""
 
 import sys
 
