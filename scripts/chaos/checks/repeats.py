@@ -155,12 +155,8 @@ def _repeated_listeners(history: History, faults: Faults) -> Iterator[Violation]
             # A message may wait in its process before the run begins, even until after the next.
             since_ms = min(run.began_ms, again.began_ms) - timeout_ms + history.offset_ms
             until_ms = again.began_ms + history.offset_ms
-            # With equal attempts, the later run may belong to the earlier delivery.
-            pids = {run.pid, again.pid} if run.attempt == again.attempt else {run.pid}
-            is_alone = group == ORDERED
-            is_explained = any(
-                faults.explain(pid, since_ms, until_ms, timeout_ms=timeout_ms, is_alone=is_alone)
-                for pid in pids
+            is_explained = faults.explain(
+                run.pid, since_ms, until_ms, timeout_ms=timeout_ms, is_alone=group == ORDERED
             )
             if run.outcome in OWN_OUTCOMES or is_explained:
                 continue
