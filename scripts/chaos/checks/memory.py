@@ -83,7 +83,7 @@ def _violation(history: History, rule: str, *pair: MemoryCall) -> Violation:
     causes = (write for write in changes for call in pair if _may_have_met(history, call, write))
     cause = next(causes, None)
     if cause is None and rule == "entry-lost":
-        # An add of a known fact only renews its version, which an older tombstone must not outrank.
+        # If the add was lost, an earlier forget that the cold store has kept removes the entry.
         cause = _lost_add(history, pair[0])
     if cause is None and rule != "duplicate":
         cause = _stale_read(history, *pair)

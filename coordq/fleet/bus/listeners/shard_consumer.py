@@ -58,7 +58,7 @@ EXTEND_MAX_S: Final = 10.0
 ANSWER_MAX_S: Final = 4.0
 RETRY_S: Final = 0.5
 LATE_MIN_S: Final = 1.0
-"""No faster reply counts as late, or a tiny visibility timeout would let no message start."""
+"""A faster reply is never late, so that messages start even with a tiny visibility timeout."""
 
 
 _EndedEntry = tuple[str, ReceivedEntry, int, str]
