@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordq.base.background_tasks import BackgroundTasks, call_in_own_thread
 from coordq.base.clock import monotonic
@@ -42,8 +42,29 @@ class _EventLoop(asyncio.SelectorEventLoop):
         return call_in_own_thread(func, *args)
 
 
-_hidden: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()
-"""The asyncio state (running loop, async generator hooks) to swap in, for each greenlet.
+class _AsyncioState(NamedTuple):
+    """What asyncio keeps for each OS thread."""
+
+    loop: asyncio.AbstractEventLoop | None
+    task: asyncio.Task[Any] | None
+    generator_hooks: tuple[Any, Any]
+
+    def swap_in(self) -> _AsyncioState:
+        """Makes this the thread's state, and returns the state that it replaces."""
+        swap_task = asyncio.tasks._swap_current_task  # type: ignore[attr-defined]  # noqa: SLF001
+        loop = asyncio._get_running_loop()  # noqa: SLF001 - documented for event loops
+        # A task can only be swapped while its loop counts as the running one.
+        task = None if loop is None else swap_task(loop, None)
+        replaced = _AsyncioState(loop, task, sys.get_asyncgen_hooks())
+        asyncio._set_running_loop(self.loop)  # noqa: SLF001
+        if self.task is not None:
+            swap_task(self.loop, self.task)
+        sys.set_asyncgen_hooks(*self.generator_hooks)
+        return replaced
+
+
+_hidden: Final[weakref.WeakKeyDictionary[Any, _AsyncioState]] = weakref.WeakKeyDictionary()
+"""The asyncio state to swap in, for each greenlet that runs a loop.
 
 asyncio keeps this state per thread, so other greenlets would see a loop that one greenlet runs. To
 hide the loop from them, the state is swapped whenever its greenlet is entered or left.
@@ -54,8 +75,8 @@ _traced_hubs: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 def _keep_loop_in_greenlet() -> None:
     """Hides this thread's event loop from other greenlets under gevent or eventlet.
 
-    asyncio tracks one running loop per OS thread. If other greenlets saw this loop, they could not
-    start their own, and Django would reject their queries as coming from async code.
+    asyncio tracks one running loop and task per OS thread. If other greenlets saw these, they could
+    not run their own, and Django would reject their queries as coming from async code.
     """
     greenlet = sys.modules.get("greenlet")
     if greenlet is None:
@@ -67,14 +88,11 @@ def _keep_loop_in_greenlet() -> None:
     def swap(event: str, origin_and_target: tuple[Any, Any]) -> None:
         """Swaps the thread's asyncio state when a greenlet that runs a loop is entered or left."""
         for loop_greenlet in filter(_hidden.__contains__, origin_and_target):
-            loop, hooks = _hidden[loop_greenlet]
-            _hidden[loop_greenlet] = asyncio._get_running_loop(), sys.get_asyncgen_hooks()  # noqa: SLF001
-            asyncio._set_running_loop(loop)  # noqa: SLF001 - documented for event loops
-            sys.set_asyncgen_hooks(*hooks)
+            _hidden[loop_greenlet] = _hidden[loop_greenlet].swap_in()
         if previous is not None:
             previous(event, origin_and_target)
 
-    _hidden[greenlet.getcurrent()] = None, sys.get_asyncgen_hooks()
+    _hidden[greenlet.getcurrent()] = _AsyncioState(None, None, sys.get_asyncgen_hooks())
     if hub not in _traced_hubs:
         _traced_hubs.add(hub)
         previous = greenlet.settrace(swap)

@@ -151,3 +151,29 @@ def test_the_event_loops_of_a_client_stay_in_their_greenlets(
     settings = os.environ | {"COORDQ_URL": new_server().url}
 
     subprocess.run([sys.executable, "-c", TWO_LOOPS], env=settings, check=True, timeout=60)
+
+
+SWITCH_IN_A_TASK = """
+from gevent import monkey
+
+monkey.patch_all()
+import asyncio
+from coordq.engine.sync_loop_runner import LoopRunner
+
+async def inner():
+    return asyncio.current_task()
+
+async def outer():
+    task = asyncio.current_task()
+    assert LoopRunner().run(inner) not in (task, None)  # Blocks, and so switches greenlets.
+    assert asyncio.current_task() is task
+
+LoopRunner().run(outer)
+"""
+
+
+def test_a_loop_runs_while_a_task_of_another_greenlet_is_blocked() -> None:
+    """A task leaves its greenlet wherever it blocks, such as at a lock or in a log handler."""
+    pytest.importorskip("gevent")
+
+    subprocess.run([sys.executable, "-c", SWITCH_IN_A_TASK], check=True, timeout=60)
