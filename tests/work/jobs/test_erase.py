@@ -63,7 +63,7 @@ def _stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def connect(url: str, namespace: str) -> coordq.Client:
     client = coordq.connect(f"{url}{'&' if '?' in url else '?'}shards=3", namespace=namespace)
-    client.limits.set("user", rate="100/hour")
+    client.limits.set("user", rate="100/day")  # A bucket's key expires once it has filled again.
     client.bus.subscribe("archive", group="archivists").close()
     client.bus.subscribe("@absent").close()
     client.plans.open("board", me="lead").close()
@@ -175,7 +175,7 @@ def fill_tenant(client: coordq.Client, tenant: str, text: str, name: str) -> Non
     fill(client, tenant, text, name)
     client.tasks.run("remember", {"text": text, "name": name}, tenant=tenant, wait_timeout=60)
     client.tenants.set_weight(tenant, 3)
-    client.limits.set(f"tenant:{tenant}", rate="1000/hour")
+    client.limits.set(f"tenant:{tenant}", rate="100/day")
     client.bus.publish("archive", text, tenant=tenant)
     add_cold_memory(client, tenant, text)
 
