@@ -18,15 +18,12 @@ from benchmarks.calls.benchmark import measure, replace_data, uncalled_scripts
 from benchmarks.calls.meter import CallCost, CallMeter
 from benchmarks.calls.scenarios import SCENARIOS, ScenarioRun, Sizes
 from benchmarks.redis_server import BenchmarkServer
-from tests.forms import by_form
 
 # The fixture `runs` takes over three minutes on a busy machine, which is no hang.
-pytestmark = [pytest.mark.integration, pytest.mark.has_long_form, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SMALL: Final = Sizes(tasks=1000, queues=300, groups=100, workers=3, nodes=8, batch=8, readers=20)
 LARGE: Final = SMALL._replace(tasks=4000, queues=1200, groups=400)
-LEFT_OUT: Final = by_form(short="whole_audit", long="")
-"""It takes as long as all others together, and `repairs` calls the same scripts."""
 GROWTH_MAX: Final = 2.5
 FLOORS: Final = {"work": 1000, "size": 300_000}
 """Commands with the elements of their replies, and bytes. So little may be one full page.
@@ -59,11 +56,10 @@ def runs() -> CountedRuns:
             for sha in digests:
                 await run.client.engine.execute(0, "EVALSHA", sha, 0)
 
-        chosen = {name: one for name, one in SCENARIOS.items() if name != LEFT_OUT}
         found = []
         for sizes in (SMALL, LARGE):
             replace_data(server, sizes)
-            found.append(measure(meter, sizes, {"planted": planted} | chosen))
+            found.append(measure(meter, sizes, {"planted": planted} | SCENARIOS))
     return CountedRuns(found[0][0], found[1][0], found[0][1] + found[1][1])
 
 
@@ -82,7 +78,6 @@ def growing_calls(runs: CountedRuns) -> dict[str, str]:
     return grown
 
 
-@pytest.mark.long
 def test_every_script_has_a_scenario(runs: CountedRuns) -> None:
     """A new script needs a line in scripts/benchmarks/calls, or nobody measures it."""
     assert not runs.errors, "\n".join(runs.errors)
@@ -101,7 +96,6 @@ def test_scripts_that_walk_all_data_are_found(runs: CountedRuns) -> None:
     assert growing_calls(runs).keys() >= PLANTED.keys()
 
 
-@pytest.mark.long
 def test_the_benchmark_prints_its_table() -> None:
     """For one scenario; the times are not judged here."""
     run = Path(__file__).parents[2] / "scripts" / "run.py"

@@ -31,6 +31,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=SCRIPTS, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 def test_the_selected_rows_run() -> None:
     """None of these rows needs a peer, which would have to be installed."""
     rows = ["task.limit/lone", "job.cancel/10-members", "plan.claim/10", "plan.claim/1000"]

@@ -99,6 +99,7 @@ def test_a_crash_of_a_stock_redis_keeps_the_tasks(
     assert "appendonly yes" in line
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protection", ["append-only file", "replica", "no save rules"])
 def test_other_servers_are_left_alone(
     new_server: NewServer, protection: str, caplog: pytest.LogCaptureFixture
@@ -225,6 +226,7 @@ def observer(server: Server) -> Iterator[Observer]:
         yield Observer(server, client)
 
 
+@pytest.mark.long
 def test_each_kind_of_change_needs_a_snapshot_but_an_idle_fleet_does_not(
     server: Server, observer: Observer, namespace: str, new_supervisor: NewSupervisor
 ) -> None:

@@ -157,6 +157,7 @@ def test_the_jobs_of_two_tenants_survive_two_kills(
     )
 
 
+@pytest.mark.long
 def test_a_larger_budget_continues_the_debate(
     provider: Provider, new_worker: NewWorker, client: Client, url: str
 ) -> None:

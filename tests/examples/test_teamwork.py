@@ -89,8 +89,10 @@ def start_rework(new_spawner: NewSpawner, client: Client, program: Path, text: s
     ("old", "new"),
     [
         ('"send back", send_back,', '"send back", send_back_and_die,'),
-        ("    return None", '    kill_once("step")'),
-        ("await asyncio.sleep(1)", 'feedback and kill_once("rewrite")'),
+        pytest.param("    return None", '    kill_once("step")', marks=pytest.mark.long),
+        pytest.param(
+            "await asyncio.sleep(1)", 'feedback and kill_once("rewrite")', marks=pytest.mark.long
+        ),
     ],
     ids=["between the edit and the end of its step", "after that step", "in the second draft"],
 )

@@ -107,10 +107,10 @@ def use_metrics(http: httpx.Client) -> None:
     ("command", "use"),
     [
         ("api", use_api),
-        ("a2a", use_a2a),
-        ("mcp --http", use_mcp),
+        pytest.param("a2a", use_a2a, marks=pytest.mark.long),
+        pytest.param("mcp --http", use_mcp, marks=pytest.mark.long),
         ("dashboard", use_dashboard),
-        ("metrics", use_metrics),
+        pytest.param("metrics", use_metrics, marks=pytest.mark.long),
     ],
 )
 def test_a_server_works_under_a_prefix(

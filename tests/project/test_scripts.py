@@ -39,6 +39,7 @@ def run_without_dev(line: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=SCRIPTS, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 def test_peers_are_compared_with_the_packages_of_the_quick_tests() -> None:
     """The README's reader has installed nothing else."""
     done = run_without_dev("compare-peers --only=coordq --setups=defaults --scale=0.05 --rounds=1")

@@ -80,9 +80,9 @@ with raises(RedisUnreachable):
     ("library", "frozen_before", "year"),
     [
         ("freezegun", "import", "2001"),
-        ("freezegun", "connect", "2090"),
-        ("freezegun", "enqueue", "2090"),
-        ("time-machine", "import", "2001"),
+        pytest.param("freezegun", "connect", "2090", marks=pytest.mark.long),
+        pytest.param("freezegun", "enqueue", "2090", marks=pytest.mark.long),
+        pytest.param("time-machine", "import", "2001", marks=pytest.mark.long),
         ("time-machine", "enqueue", "2090"),
     ],
 )

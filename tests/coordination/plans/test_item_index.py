@@ -146,7 +146,9 @@ def check(replica: Replica, random: Random) -> None:
     check_cycles(replica)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(one, marks=pytest.mark.long) for one in range(5, 20))]
+)
 def test_the_index_follows_edits_merges_and_trims(seed: int) -> None:
     """Two writers edit concurrently, so cycles and items that were added twice occur too."""
     random = Random(seed)

@@ -40,6 +40,7 @@ async def lead(ctx: Context) -> None:
         plan.add("a")
 
 
+@pytest.mark.long
 def test_killed_attempts_count_in_every_run_and_without_one(client: Client, tmp_path: Path) -> None:
     (tmp_path / "writer.py").write_text(WORKER)
 

@@ -404,6 +404,7 @@ def test_a_faulty_cost_function_pays_for_one_answer(tasks: Tasks) -> None:
     assert len(tasks.provider.calls) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cause", ["limit", "429"])
 def test_a_waiting_request_lends_its_slot_and_stops_the_timeout(
     client: Client, provider: LocalProvider, cause: str

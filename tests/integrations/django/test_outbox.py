@@ -171,6 +171,7 @@ def test_a_replay_does_not_repeat_the_task_of_a_transaction(
     assert "found: 2 1 1" in project.shell(IMPORTS + REPLAYED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 def test_without_autocommit_a_step_works_between_transactions(
     tmp_path: Path, new_server: Callable[..., Server], request: pytest.FixtureRequest, database: str
@@ -194,6 +195,7 @@ def test_without_autocommit_a_step_works_between_transactions(
     assert "A step has left a database transaction open" in inside
 
 
+@pytest.mark.long
 def test_without_enqueue_on_commit_a_worker_still_sends_earlier_rows(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:
@@ -211,6 +213,7 @@ def test_without_enqueue_on_commit_a_worker_still_sends_earlier_rows(
         assert [task.state for task in client.tasks.list()] == ["succeeded"]
 
 
+@pytest.mark.long
 def test_before_the_migration_a_failed_send_raises_and_the_deployment_check_fails(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:

@@ -201,6 +201,7 @@ def confirm(state: Any) -> None:
 # -- Finished nodes -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "graphs", [["subgraphs", "tools"], pytest.param([], marks=pytest.mark.long)], ids=["two", "all"]

@@ -77,6 +77,7 @@ def desk(request: pytest.FixtureRequest, client: Client, provider: LocalProvider
         yield Desk(client, provider, request.param)
 
 
+@pytest.mark.long
 def test_thirty_turns_read_like_the_conversation(desk: Desk) -> None:
     desk.provider.model = next_turn
     task_id = desk.run().id

@@ -64,6 +64,7 @@ def one_of_each_page(addresses: list[str]) -> list[str]:
     return list(first.values())
 
 
+@pytest.mark.long
 def test_links_lead_to_every_page(addresses: list[str]) -> None:
     """No link is dead. If a new page is missing here, give it data in scripts/dashboard."""
     from coordq.interfaces.dashboard.pages import PAGES

@@ -38,6 +38,7 @@ def test_finding_why_a_task_is_stuck(operator: Tab) -> None:
     expect(operator.page.locator("#why")).to_contain_text("images")
 
 
+@pytest.mark.long
 def test_finding_the_most_expensive_step_of_a_run(operator: Tab) -> None:
     """The timeline names it, so nobody has to compare numbers."""
     operator.follow(operator.page.locator(".totals").get_by_role("link", name="Suspended"))

@@ -105,6 +105,7 @@ def add_dead_message(client: Client, body: Any, reason: str = "no such order") -
 # -- Dialogs ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_drain_names_its_limit_and_is_no_crash(client: Client, tmp_path: Path) -> None:
     """Not even if the worker cannot interrupt its sync task."""
     task_id = client.tasks.enqueue("block").id

@@ -229,6 +229,7 @@ def test_any_id_is_found(client: Client, tab: Tab) -> None:
     assert json.loads(download.value.text())["id"] == task_id
 
 
+@pytest.mark.long
 def test_an_opened_row_of_an_agent_has_the_width_of_the_table(client: Client, tab: Tab) -> None:
     pytest.importorskip("openai")
     from dashboard.screenshots import add_agent_run

@@ -36,6 +36,7 @@ def plan_json(client: Client, name: str) -> Any:
         return json.loads(command.communicate()[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_run", [False, True])
 def test_a_rejected_round_is_shown_and_still_counts(
     client: Client, tab: Tab, *, has_run: bool
@@ -71,6 +72,7 @@ def test_a_rejected_round_is_shown_and_still_counts(
     expect(tab.content).to_contain_text("Waits for reveiw, which is not in the plan.")
 
 
+@pytest.mark.long
 def test_a_stopped_plan_says_why_and_expects_no_end(client: Client, tab: Tab) -> None:
     with client.plans.open("book", me="ada") as plan:
         plan.add("a", task="write", args={"units": 900})

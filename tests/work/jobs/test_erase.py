@@ -217,6 +217,7 @@ def test_a_tenant_is_erased(client: coordq.Client, tmp_path: Path) -> None:
     assert client.tenants.erase("acme").deleted == {}
 
 
+@pytest.mark.long
 def test_a_job_is_erased(cluster: Cluster, namespace: str, tmp_path: Path) -> None:
     """Beside another job of its tenant, and on a Cluster."""
     with connect(cluster.url, namespace) as client, InProcessWorker(client, agent, editor):
@@ -235,7 +236,13 @@ def test_a_job_is_erased(cluster: Cluster, namespace: str, tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     "script",
-    ["plans/finish_trim", "memory/forget", "sessions/erase", "blobs/forget", "flows/delete"],
+    [
+        "blobs/forget",
+        *(
+            pytest.param(one, marks=pytest.mark.long)
+            for one in ("plans/finish_trim", "memory/forget", "sessions/erase", "flows/delete")
+        ),
+    ],
 )
 def test_an_interrupted_erase_is_repeated(
     client: coordq.Client, proxy: LossyProxy, tmp_path: Path, script: str

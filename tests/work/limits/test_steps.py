@@ -443,6 +443,7 @@ def test_a_wait_inside_a_step_repeats_nothing_and_counts_for_no_timeout(client: 
     assert called.count("tool") == 4
 
 
+@pytest.mark.long
 def test_a_long_wait_does_not_use_up_a_short_timeout(client: Client) -> None:
     """The pause between two checks of the wait would grow beyond these timeouts."""
     client.limits.pause("api")

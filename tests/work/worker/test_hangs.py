@@ -226,6 +226,7 @@ def test_a_fake_context_drains_when_the_test_says_so() -> None:
     assert (before, ctx.draining, FakeContext(draining=True).draining) == (False, True, True)
 
 
+@pytest.mark.long
 def test_every_restart_is_in_the_history(
     new_worker: NewWorker, shell: Shell, client: Client, tmp_path: Path
 ) -> None:

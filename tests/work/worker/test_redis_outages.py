@@ -92,6 +92,7 @@ def test_worker_claims_tasks_again_after_an_outage(
     assert client.tasks.run("echo", {"text": "back"}, timeout=20) == "back"
 
 
+@pytest.mark.long
 def test_long_outage_is_logged_once(server: Server, new_worker: NewWorker, client: Client) -> None:
     """There is one line when Redis is lost, and one when it is back."""
     worker = new_worker(server.url, beat_s=0.1, lease_s=30)

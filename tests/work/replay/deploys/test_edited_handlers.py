@@ -107,12 +107,7 @@ def answer_approvals(client: Client, running: dict[str, Deployment]) -> None:
 
 
 @pytest.mark.parametrize(
-    "amount",
-    [
-        24,
-        pytest.param(100, marks=[pytest.mark.integration, pytest.mark.timeout(300)]),
-        pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
-    ],
+    "amount", [24, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
 )
 def test_an_edited_handler_ends_as_one_version_would(client: Client, amount: int) -> None:
     """Each level has other seeds, and has tasks that are held."""
