@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Client, connect
+from coordq import Client, connect, new_id
 from coordq.base import clock
+from coordq.engine import scripts
 from coordq.work.tasks.calls.claim import claim
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker.child.backend.redis_waits import REDIS_TIMEOUT_S
@@ -211,6 +212,38 @@ def test_only_runs_that_must_be_alone_stop_before_the_lease_ends(
 
     assert [handle.result(timeout=60) for handle in handles] == [None] * 4
     assert [(task.attempt, task.crashes) for task in client.tasks.list()] == [(1, 0)] * 4
+
+
+def test_a_run_that_must_be_alone_does_not_start_before_a_heartbeat_is_answered(
+    server: Server, namespace: str, start: Callable[[str], WorkerProcess], tmp_path: Path
+) -> None:
+    """It would be stopped at once. Its claim takes two calls, with a partition between them."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    with (
+        connect(f"{server.url}?shards=2", namespace=namespace) as client,
+        LossyProxy(server.port) as proxy,
+    ):
+        client.limits.set("one", concurrency=1)
+        worker = start(f"{proxy.url}?shards=2")
+        client.tasks.enqueue("coroutine", {"path": str(first)}, limits=["one:a"], id=new_id(1))
+        wait_until(lambda: started(first), what="the first start")
+        task_id = new_id(1)
+        proxy.stall(task_id.encode())
+        handle = client.tasks.enqueue("thread", {"path": str(second)}, limits=["one:b"], id=task_id)
+        wait_until(lambda: proxy.stalled, what="the reply to the first call")
+        proxy.drop_request(scripts.load("tasks/heartbeat").sha.encode(), times=1_000_000)
+        worker.wait_for("it must run alone")
+
+        proxy.resume()
+        wait_until(lambda: client.tasks.get(task_id).version >= 3, what="its claim and release")
+
+        assert not started(second)
+        proxy.stop_dropping()
+        first.touch()
+        second.touch()
+        handle.result(timeout=60)
+        assert len(started(second)) == 1
+        assert worker.stop() == 0
 
 
 def test_a_call_that_blocks_the_loop_does_not_delay_those_stops(

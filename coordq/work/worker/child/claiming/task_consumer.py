@@ -707,7 +707,11 @@ class TaskConsumer:
         if clock.monotonic() - asked_at >= self._context.lease_ms / 1000:
             allowed = 0
         for granted in claimed.claims[:allowed]:
-            runner.start(granted, self.commit, asked_at)
+            # A run that must be alone would be stopped again, unless a heartbeat is answered first.
+            if granted.is_exclusive and not self._may_claim():
+                runner.release_immediately(granted, self.commit)
+            else:
+                runner.start(granted, self.commit, asked_at)
         if self._prefetch.waiting:
             runner.start_prefetched()
         for granted in claimed.claims[allowed:]:

@@ -256,7 +256,7 @@ class TaskRunner:
         self.slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
-        """Releases a claim without running it, because the child is draining or at `max_tasks`."""
+        """Releases a claim without running it, such as when the child is draining."""
         active = self.slots.add(claim)
         active.commit = commit
         self._finish(active, None)
