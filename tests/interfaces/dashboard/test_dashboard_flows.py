@@ -57,7 +57,7 @@ def test_a_flow_is_followed_retried_and_cancelled(client: Client, tab: Tab) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("files", [60, pytest.param(2480, marks=pytest.mark.long)])
+@pytest.mark.parametrize("files", [60, 2480])
 def test_similar_nodes_share_a_box(client: Client, tab: Tab, files: int) -> None:
     """The box leads to the table of its nodes. With 2,480 files, the flow has 5,000 nodes."""
     handle = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(files)]))

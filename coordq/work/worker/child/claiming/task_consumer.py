@@ -707,7 +707,7 @@ class TaskConsumer:
         if clock.monotonic() - asked_at >= self._context.lease_ms / 1000:
             allowed = 0
         for granted in claimed.claims[:allowed]:
-            # A run that must be alone would be stopped again, unless a heartbeat is answered first.
+            # While heartbeats go unanswered, `ExclusiveRuns` would stop such a run at once.
             if granted.is_exclusive and not self._may_claim():
                 runner.release_immediately(granted, self.commit)
             else:
