@@ -35,8 +35,8 @@ for lack of memory.
 --- @import tasks/lib/retention as retention
 --- @import SPARE_PERIODS_S, spare_key from tasks/lib/spare_data
 
--- Never delete results or output younger than this, so that a client that has just enqueued a task
--- has time to read them.
+-- Never delete results, output or logs younger than this, so that a client that has just enqueued a
+-- task has time to read them.
 local RESULT_KEPT_MS = 5000
 -- How many generations is_spared examines, which keeps a call short.
 local GENERATIONS_MAX = 10
@@ -121,7 +121,7 @@ local function free_task_data()
   -- calls, so the later kinds would never get a turn.
   local last_id = string.format('%.0f', now - RESULT_KEPT_MS)
   local had_arguments = free_oldest('arguments', '+', free_arguments)
-  local had_logs = wanted_bytes > 0 and review_logs(0, true)
+  local had_logs = wanted_bytes > 0 and review_logs(RESULT_KEPT_MS, true)
   local had_journals = free_oldest('journals', last_id, free_journal)
   local had_results = free_oldest('results', last_id, expire_result)
   -- Tasks that are still needed return to the end of this list. If examining them again always

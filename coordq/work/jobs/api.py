@@ -114,7 +114,7 @@ class AsyncJob:
         `result_ttl` of its tasks. The copy is deleted when the first task has expired and the job
         has been quiet for a day, or in any case after 30 quiet days. That day shrinks to ten
         minutes on a shard whose jobs store more than 128 MiB a day, and a nearly full Redis deletes
-        copies at once.
+        the copy after five quiet seconds.
 
         The first task's own chunks are not copied, so its `result_ttl` must cover the time for
         which you want to read the stream. A reader also gets `output-lost` if a failover loses

@@ -390,7 +390,7 @@ def test_logs_are_deleted_after_the_first_task_and_readers_are_told(client: Clie
             list(job.stream(after=cursor, timeout=20))
 
 
-def test_a_full_redis_clears_the_logs_of_all_jobs(new_server: Callable[..., Server]) -> None:
+def test_a_full_redis_clears_the_logs_of_quiet_jobs(new_server: Callable[..., Server]) -> None:
     server = new_server()
     with coordq.connect(server.url) as client:
         with InProcessWorker(client, host, bull):
@@ -398,9 +398,17 @@ def test_a_full_redis_clears_the_logs_of_all_jobs(new_server: Callable[..., Serv
             *_, last, _ = ended.stream(timeout=20)
             waiting = start(client, "delegate", name="ask_twice")
             wait_until(client.tasks.approvals)
+            began_ms = client.engine.now_ms()
+            recent = start(client, "crowd", size=2)
+            items = said(read(recent))
+        index = job_keys.job_logs(keys.root(client.namespace, 0))
+        for job in ended, waiting:
+            client.engine.execute(0, "ZADD", index, "XX", began_ms - 5000, job.id)
 
         take_all_that_can_go(server, client)
 
+        if client.engine.now_ms() - began_ms < 5000:  # unless the machine has frozen
+            assert said(read(recent)) == items
         with raises_code("output-lost"):
             list(ended.stream(timeout=20))
         assert [one.kind for one in ended.stream(after=last.cursor, timeout=20)] == ["end"]
@@ -449,6 +457,7 @@ def test_a_batch_that_takes_several_calls_is_logged_once(client: Client) -> None
     assert [one.message.body for one in items if one.message] == list(range(300))
 
 
+@pytest.mark.long
 def test_a_log_is_bounded(client: Client) -> None:
     job = start(client, "flood")
     client.tasks.result(job.id, timeout=60)
