@@ -10,7 +10,7 @@ The records are first collected in memory, and then written with one MSETNX. MSE
 already exists, as when a client retries a call. The records are then collected again, without the
 existing tasks.
 ]]
---- @import now from lib/clock
+--- @import now, now_text from lib/clock
 --- @import add_event, write_events from lib/event
 --- @import declared_spec, read_declarations from catalog/lib/declared_spec
 --- @import join_job from jobs/lib/members
@@ -20,12 +20,12 @@ existing tasks.
 --- @import rejects_when_full, write_admissions from tasks/lib/admission
 --- @import is_same_request from tasks/lib/given_id
 --- @import keep_budgets from tasks/lib/keep_budgets
---- @import ready_list_of from tasks/lib/make_ready
+--- @import encode_ms, ready_list_of from tasks/lib/make_ready
 --- @import gone_marker from tasks/lib/mark_gone
 --- @import tasks/lib/provisional_digest as provisional_digest
 --- @import push_ready from tasks/lib/push_ready
 --- @import change_counter, get_queue_settings, write_counters from tasks/lib/queue
---- @import route_of from tasks/lib/ready_lists
+--- @import ready_ms_of, route_of from tasks/lib/ready_lists
 --- @import option, parse_record from tasks/lib/record
 --- @import set_timers from tasks/lib/timers
 
@@ -74,6 +74,9 @@ local function read_groups(values, at, is_enqueue)
       group.digest = string.match(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=(%x+)')
       group.is_provisional = provisional_digest.take(group) ~= nil
     end
+    -- If the producer's clock is ahead, the time in the IDs would keep its tasks behind later ones,
+    -- so they get Redis's time. The last ID is the latest.
+    group.is_ahead = ready_ms_of(values[group.last - 1]) - now > CLOCK.STEP_MIN_MS
     groups[#groups + 1] = group
     at = group.last + 1
   end
@@ -127,10 +130,11 @@ local function add_record(group, id, args)
     body = '@'
   end
   local status = group.delay_ms > 0 and STATE.SCHEDULED .. '1' or STATE.READY .. '1'
-  if group.reply_to ~= '' or group.ordered_key then
+  if group.reply_to ~= '' or group.ordered_key or group.is_ahead then
+    local since = group.is_ahead and now_text or '0'
     local reply_to = group.reply_to ~= '' and group.reply_to or '-'
     local flags = group.ordered_key and FLAG.HAS_PLACE or FLAG.NONE
-    status = status .. ' 0 0 0 0 - ' .. reply_to .. ' ' .. flags
+    status = status .. ' 0 0 0 ' .. since .. ' - ' .. reply_to .. ' ' .. flags
   end
   local at = #new_records
   new_records[at + 1] = KEYS[1] .. 't:' .. id
@@ -251,6 +255,16 @@ local function queue_in_order(group, subject)
   if first_waiting <= #group.ids then hold_back_from(group, first_waiting, subject) end
 end
 
+-- Returns the ready list entries of a group's new tasks.
+local function ready_entries(group)
+  if not group.is_ahead then return group.ids end
+  local entries, stamp = {}, encode_ms(now)
+  for i, id in ipairs(group.ids) do
+    entries[i] = id .. stamp
+  end
+  return entries
+end
+
 -- Puts a group's new tasks into their ready list, or into ZSET due if they are delayed. Also
 -- updates the queue's counters and adds the events.
 local function queue_group(group)
@@ -259,7 +273,9 @@ local function queue_group(group)
   if group.move_to_declared_queue then group.move_to_declared_queue() end
   local delayed = group.delay_ms > 0
   set_timers(group)
-  if not delayed and not group.ordered_key then push_ready(group.queue, group.list, group.ids) end
+  if not delayed and not group.ordered_key then
+    push_ready(group.queue, group.list, ready_entries(group))
+  end
   change_counter(group.queue, delayed and 'scheduled' or 'ready', amount)
   change_counter(group.queue, 'bytes', group.bytes)
   change_counter(group.queue, 'enqueued', amount)
@@ -280,6 +296,7 @@ local function are_alike(group, other)
   return group.spec == other.spec
     and group.stored_spec == other.stored_spec
     and group.digest == other.digest
+    and group.is_ahead == other.is_ahead
     and group.delay == other.delay
     and group.expires_ms == other.expires_ms
     and group.total_ms == other.total_ms
@@ -388,8 +405,9 @@ end
 local function undo(groups)
   for _, group in ipairs(written and groups or {}) do
     local list = KEYS[1] .. 'ready:' .. group.queue .. ':' .. group.list
-    for _, id in ipairs(group.ids) do
-      redis.pcall('LREM', list, -1, id)
+    local entries = ready_entries(group)
+    for i, id in ipairs(group.ids) do
+      redis.pcall('LREM', list, -1, entries[i])
       redis.pcall('ZREM', KEYS[1] .. 'due', id, DUE.QUEUE_TIMEOUT .. id, DUE.TOTAL_TIMEOUT .. id)
       redis.call('UNLINK', KEYS[1] .. 't:' .. id, KEYS[1] .. 'p:' .. id)
       if group.ordered_key then

@@ -8,6 +8,10 @@ directly.
 --- @import join_job from jobs/lib/members
 --- @import gone_marker from tasks/lib/mark_gone
 
+local function created_ms_of(id)
+  return tonumber(string.sub(id, 1, LENGTH.TIME), 32) or 0
+end
+
 -- Appends an id to a ready list. Returns false if a key has the wrong type.
 local function push_plain(queue, list, name, id)
   local length = redis.pcall('RPUSH', KEYS[1] .. 'ready:' .. queue .. ':' .. list, id)
@@ -16,10 +20,9 @@ local function push_plain(queue, list, name, id)
 
   -- The list was empty until now. Add it to the queue's index, where claims look for lists, and
   -- wake a worker.
-  local created_ms = tonumber(string.sub(id, 1, LENGTH.TIME), 32) or 0
   -- At the default priority, a list's score in the index is the creation time of its first task;
   -- see ready_rank in tasks/lib/ready_lists.
-  local rank = string.format('%d', created_ms)
+  local rank = string.format('%d', created_ms_of(id))
   local indexed = redis.pcall('ZADD', KEYS[1] .. 'ready-index:' .. queue, rank, list)
   if type(indexed) ~= 'number' then return false end
   local marked = redis.pcall('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. name, '0', '1')
@@ -56,9 +59,10 @@ local function has_key_or_marker(id, ...)
   return redis.call('EXISTS', ...) > 0 or redis.call('HEXISTS', gone_marker(id)) == 1
 end
 
--- Returns whether something rules out the fast path: read-only mode, a recently deleted task with
--- this ID, or an option that needs extra work.
+-- Returns whether something rules out the fast path: an ID that is ahead of Redis's clock,
+-- read-only mode, a recently deleted task with this ID, or an option that needs extra work.
 local function has_obstacle(spec, queue, name, id)
+  if created_ms_of(id) - 1000 * redis.call('TIME')[1] > CLOCK.STEP_MIN_MS then return true end
   local read_only = KEYS[1] .. 'read-only'
   local has_options = #spec > #queue + 1 + #name
   if not has_options then return has_key_or_marker(id, read_only) end

@@ -4,9 +4,10 @@ tasks/lib/ready_lists: keeps ready tasks in lists that claims take from.
 A *route* is a task name, plus "@<requirement>" if the task needs a role or capability. A queue has
 one *ready list* for each priority and route: LIST ready:<queue>:<priority><route>.
 
-A list entry is a task ID, which contains the task's creation time. If the task became ready later,
-that time is appended as 9 characters of base32hex. Entries can be stale, for example after a
-cancellation, so always check the state in the record.
+A list entry is a task ID, which contains the task's creation time. If the task became ready later, or
+its ID is ahead of Redis's clock, the time when it became ready is appended as 9 characters of
+base32hex. Entries can be stale, for example after a cancellation, so always check the state in the
+record.
 
 ZSET ready-index:<queue> orders the lists, and a claim takes from the list with the lowest score
 (its *rank*). The rank is the time when the list's first task became ready, minus a head start for
@@ -24,6 +25,7 @@ event. That stream exists only while there is such a worker.
 coordq/work/claims/calls.py and coordq/fleet/demand/model.py parse the names of ready lists by
 position.
 ]]
+--- @import now from lib/clock
 --- @import get_queue_settings from tasks/lib/queue
 
 -- Returns when the task in a ready list entry became ready. This is the timestamp appended to the
@@ -37,6 +39,8 @@ end
 -- the lowest score first.
 local function ready_rank(entry, list, strict)
   local moment = ready_ms_of(entry)
+  -- A time from a clock that was ahead would hold up the whole list until that time has come.
+  if moment - now > CLOCK.STEP_MIN_MS then moment = now end
   local priority = string.sub(list, 1, 1)
   -- With strict priorities, sort by priority first and by time second. Timestamps stay below 2^45,
   -- so they never outweigh a difference in priority.

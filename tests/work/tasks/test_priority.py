@@ -33,9 +33,9 @@ def enqueue_aged(shard: ShardClient, priority: str, age_ms: int = 0, **options: 
     return made.id
 
 
-def order_of(shard: ShardClient, amount: int) -> list[str]:
+def order_of(shard: ShardClient, amount: int, **how: Any) -> list[str]:
     """The ids in the order in which single claims return them."""
-    return [shard.claim_only().id for _ in range(amount)]
+    return [shard.claim_only(**how).id for _ in range(amount)]
 
 
 def test_urgent_tasks_are_first(shard: ShardClient) -> None:
@@ -127,3 +127,22 @@ def test_a_retried_task_ages_from_its_retry(shard: ShardClient) -> None:
 
     # it is in the same ready list, behind the tasks that were there when it returned
     assert order_of(shard, 2) == [old, middle]
+
+
+@pytest.mark.parametrize("options", [{}, {"total_timeout": 3600}], ids=["plain", "general"])
+def test_tasks_from_a_clock_that_is_ahead_keep_their_place(
+    shard: ShardClient, options: dict[str, Any]
+) -> None:
+    ahead = [enqueue_aged(shard, "normal", -2 * HOUR_MS, name="a", **options) for _ in range(3)]
+    later = enqueue_aged(shard, "normal", name="b")
+
+    assert order_of(shard, 4, served="ab") == [*ahead, later]
+    shard.audit()
+
+
+def test_a_released_task_from_such_a_clock_does_not_hold_up_its_list(shard: ShardClient) -> None:
+    ahead = enqueue_aged(shard, "normal", -2 * HOUR_MS, name="a")
+    shard.release(shard.claim_only(served="a"))
+    later = enqueue_aged(shard, "normal", name="b")
+
+    assert order_of(shard, 2, served="ab") == [ahead, later]
