@@ -137,12 +137,14 @@ def test_two_workers_run_each_task_of_a_killed_process_once(
         plain.execute("update coordq_unsenttask set due_ms = 0")
         wait_until(lambda: count("shop_order where confirmed") == 120, what="the confirmations")
         wait_until(lambda: not count("coordq_unsenttask"), what="an empty outbox")
+        wait_until(lambda: not client.tasks.list(state="running"), what="the last results")
 
     tasks = client.tasks.list(limit=200)
     assert len(tasks) == 120
     assert {(task.state, task.attempt) for task in tasks} == {("succeeded", 1)}
 
 
+@pytest.mark.long
 def test_an_order_gets_its_task_after_an_outage_of_redis(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:
@@ -161,6 +163,7 @@ def test_an_order_gets_its_task_after_an_outage_of_redis(
         assert [client.tasks.get(task_id).result for task_id in task_ids] == ["ada"] * 3
 
 
+@pytest.mark.long
 def test_a_replay_does_not_repeat_the_task_of_a_transaction(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:
@@ -230,6 +233,7 @@ def test_before_the_migration_a_failed_send_raises_and_the_deployment_check_fail
     assert "run `manage.py migrate`" in output
 
 
+@pytest.mark.long
 def test_a_row_that_the_first_release_with_an_outbox_wrote_is_sent(
     tmp_path: Path, new_server: Callable[..., Server]
 ) -> None:
