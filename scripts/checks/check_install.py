@@ -400,8 +400,8 @@ class Installer:
         run("coordq", "demo", **self._install(sys.executable, file=file))
 
     def check_without_extras(self) -> None:
-        """Run all examples of the README on a plain install."""
-        user = self._install(sys.executable, "", *TEST_TOOLS)
+        """Run all examples of the README on a plain install, and on the newest Python."""
+        user = self._install(find_python(PYTHONS[-1]) or sys.executable, "", *TEST_TOOLS)
         _run_tests(user["cwd"], README_TESTS)
 
     def check_lowest_versions(self) -> None:

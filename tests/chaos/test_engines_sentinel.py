@@ -92,6 +92,7 @@ def test_claims_lost_by_a_failover_are_released(
         assert handle.describe().crashes == 0
 
 
+@pytest.mark.long
 def test_lost_writes_leave_a_consistent_state(
     sentinel_group: SentinelGroup, client: Client, namespace: str
 ) -> None:
@@ -135,6 +136,7 @@ def test_lost_writes_leave_a_consistent_state(
     shard.audit()
 
 
+@pytest.mark.long
 def test_clients_leave_a_master_that_hangs(sentinel_group: SentinelGroup, namespace: str) -> None:
     """A frozen master breaks no connection, and still takes itself for the master when it resumes.
 
@@ -163,6 +165,7 @@ def test_clients_leave_a_master_that_hangs(sentinel_group: SentinelGroup, namesp
             )
 
 
+@pytest.mark.long
 def test_replies_of_a_replaced_master_are_ignored(
     sentinel_group: SentinelGroup, namespace: str
 ) -> None:

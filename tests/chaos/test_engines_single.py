@@ -69,6 +69,7 @@ def test_a_redis_killed_under_load_keeps_its_tasks(
 # -- full ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_full_redis_drains_and_recovers(
     new_server: NewServer, namespace: str, log: ExecutionLog, tmp_path: Path
 ) -> None:
@@ -124,6 +125,7 @@ def slow_proxy(proxy: LossyProxy) -> Iterator[LossyProxy]:
     proxy.resume()
 
 
+@pytest.mark.long
 def test_a_slow_redis_costs_only_time(
     slow_proxy: LossyProxy, redis_url: str, namespace: str, log: ExecutionLog
 ) -> None:

@@ -249,6 +249,7 @@ def freeze(tailer: subprocess.Popen[bytes], client: Client) -> None:
         client.engine.execute(0, "PING")
 
 
+@pytest.mark.long
 def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """The stream is trimmed: a late reader must not take the rest for the whole."""
     path = tmp_path / "tail-0.journal"

@@ -172,6 +172,7 @@ LoopRunner().run(outer)
 """
 
 
+@pytest.mark.long
 def test_a_loop_runs_while_a_task_of_another_greenlet_is_blocked() -> None:
     """A task leaves its greenlet wherever it blocks, such as at a lock or in a log handler."""
     pytest.importorskip("gevent")

@@ -100,6 +100,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
+@pytest.mark.long
 def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> None:
     """The child would wait for ever for an import that a thread of its parent had begun."""
     subprocess.run([sys.executable, "-c", FORK_DURING_FIRST_USE, url], timeout=120, check=True)
@@ -174,6 +175,7 @@ else:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_forks_wait_for_all_imports_of_the_first_enqueue(url: str, kind: str) -> None:
     """Python and redis-py import some modules lazily, and others in each release."""
@@ -196,6 +198,7 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.long
 def test_a_thread_can_use_consensus_after_the_main_thread(
     new_server: Callable[..., Server],
 ) -> None:
@@ -264,6 +267,7 @@ thread.join()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("address", ["redis://a?db=1", "rediss://a", "redis+sentinel://a/main"])
 def test_a_url_is_read_while_another_thread_imports_redis(address: str) -> None:
     """One thread may call `connect` while another calls `connect_async`."""
@@ -273,6 +277,7 @@ def test_a_url_is_read_while_another_thread_imports_redis(address: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_forked_processes_generate_different_ids() -> None:
     """Ids are unguessable and unique, also right after a fork."""
@@ -292,6 +297,7 @@ def _wait_in_child(client: Client, task_id: str) -> None:
     os._exit(0 if client.tasks.result(task_id, timeout=60) == "child" else 1)
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_parent_and_child_wait_for_their_own_results(client: Client) -> None:
     """Each process has its own reply list, despite the same client object and thread id."""
@@ -336,6 +342,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_a_fork_that_reconnects_leaves_its_parents_async_connection_alone(url: str) -> None:
     """Both share an epoll instance, so the parent would miss replies until it reconnects too."""
     command = [sys.executable, "-c", FORK_RECONNECTS, url]

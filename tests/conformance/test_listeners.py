@@ -71,7 +71,7 @@ def time_to_live(client: Client, pattern: str) -> list[tuple[BusShard, str, int]
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_handlers_that_run_again_a_day_later_publish_nothing_twice(client: Client) -> None:
     """What remembers their messages goes when they have ended."""
     client.bus.add_group(ConsumerGroup("g", ("said.*",)))

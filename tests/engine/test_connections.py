@@ -246,6 +246,7 @@ async def test_connecting_takes_one_request(new_server: NewServer) -> None:
                 assert writes() - before == 3  # one is the reply to INFO
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_busy_worker_has_at_most_eight_connections(
     new_server: NewServer, new_worker: NewWorker, tmp_path: Path, namespace: str, *, is_full: bool

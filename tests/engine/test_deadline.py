@@ -93,7 +93,7 @@ def test_a_silent_node_leaves_time_to_ask_the_next(cluster: Cluster, namespace: 
         coordq.connect(url, namespace=namespace, redis_timeout=6).close()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_call_leaves_a_silent_primary_within_its_deadline() -> None:
     """Its first attempt goes to the frozen server, and must not take all the time."""
     with SentinelGroup() as group, coordq.connect(group.url, redis_timeout=6) as client:

@@ -378,7 +378,7 @@ def test_an_operator_can_look_and_turn_it_off_without_replicas(
     assert findings()["durability"]["grade"] == "warn"
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_stall_costs_no_lease_and_work_goes_on_with_one_replica(
     trio: Trio, client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:

@@ -126,7 +126,7 @@ def test_only_a_missing_replica_counts_as_a_stall(pair: Pair) -> None:
         assert not pair.master.ask("HEXISTS", META, "stalled_at")
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_no_timeout_is_too_short_for_the_pause_after_a_replica_dies(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:

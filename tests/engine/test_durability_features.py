@@ -89,6 +89,7 @@ def test_a_repeated_message_with_once_is_published_once(trio: Trio, client: Clie
     assert "once=True" in error.message
 
 
+@pytest.mark.long
 def test_a_stall_costs_a_message_no_delivery(trio: Trio, client: Client) -> None:
     """Its consumer could not acknowledge it, or has not even seen it yet."""
     bus = BusShard(client.engine)

@@ -158,6 +158,7 @@ def test_data_survives_a_restart(data_dir: Path) -> None:
         assert connection.get("kept") == b"1"
 
 
+@pytest.mark.long
 def test_a_client_may_attach_while_the_server_stops(data_dir: Path) -> None:
     """The new client must get a server that keeps running."""
     for _ in range(3):

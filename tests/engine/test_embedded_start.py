@@ -410,6 +410,7 @@ def test_waiting_for_a_start_by_another_process_times_out(data_dir: Path) -> Non
         watchdog.unlock(lock)
 
 
+@pytest.mark.long
 def test_a_server_that_is_loading_is_waited_for(
     data_dir: Path, fake_server: Callable[..., Path], server_binary: Path
 ) -> None:

@@ -186,6 +186,7 @@ def test_work_goes_on_after_a_failover(server_binary: object, namespace: str) ->
             shard.audit()
 
 
+@pytest.mark.long
 def test_a_new_master_replaces_all_idle_connections(
     server_binary: object, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -120,6 +120,7 @@ def test_other_servers_are_left_alone(
     assert not [line for line in caplog.messages if "append-only" in line]
 
 
+@pytest.mark.long
 def test_a_user_of_coordq_acl_is_warned_and_denied_nothing(
     new_server: NewServer, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -152,6 +153,7 @@ def full_disk(server: Server) -> Iterator[None]:
     resource.prlimit(server.pid, resource.RLIMIT_FSIZE, unlimited)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", [unwritable_file, full_disk])
 def test_a_failed_snapshot_rejects_no_write(
     new_server: NewServer, fault: Callable[[Server], Any], caplog: pytest.LogCaptureFixture
@@ -176,6 +178,7 @@ def test_a_failed_snapshot_rejects_no_write(
     assert info_of(server)["rdb_last_bgsave_status"] == "ok"
 
 
+@pytest.mark.long
 def test_the_setting_is_restored_after_the_death_of_a_worker(new_server: NewServer) -> None:
     """Even if the server has an append-only file by then."""
     server = new_server(**STOCK, appendonly="yes", stop_writes_on_bgsave_error="no")

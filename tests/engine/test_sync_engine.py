@@ -133,6 +133,7 @@ def test_a_forked_child_gets_connections_of_its_own(engine: Engine) -> None:
     assert engine.execute(0, "CLIENT", "ID") == mine
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_a_child_that_closes_the_engine_leaves_its_parent_alone(engine: Engine) -> None:
     """Both processes have the sockets that were open at the fork."""

@@ -112,6 +112,7 @@ def test_the_program_prints_each_speaker_and_the_bill(
     assert len(provider.requests) == LAST_TURN
 
 
+@pytest.mark.long
 def test_the_jobs_of_two_tenants_survive_two_kills(
     provider: Provider, new_worker: NewWorker, client: Client
 ) -> None:

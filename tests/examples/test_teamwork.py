@@ -112,7 +112,7 @@ def test_the_rework_survives_a_kill(
     assert sorted(names) == ["review", "review", "ship", "write", "write"]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_draft_that_is_always_rejected_is_not_shipped(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

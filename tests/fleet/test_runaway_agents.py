@@ -196,6 +196,7 @@ def test_children_have_a_maximum_depth(client: Client, monkeypatch: pytest.Monke
             delegate.run(client, 3)
 
 
+@pytest.mark.long
 def test_the_first_task_of_an_endless_chain_says_why_it_has_failed(client: Client) -> None:
     """The error passes through a hundred parents."""
     with InProcessWorker(client, delegator), pytest.raises(TaskFailed, match="100 children deep"):

@@ -494,6 +494,7 @@ with trace.get_tracer("web").start_as_current_span("request"):
 """
 
 
+@pytest.mark.long
 def test_one_trace_runs_through_all_processes(
     client: Client, url: str, exported: list[Any], new_worker: NewWorker, tmp_path: Path
 ) -> None:

@@ -102,6 +102,7 @@ def test_a_blocked_event_loop_fails_the_check(
     assert "tester" in found["agents"]
 
 
+@pytest.mark.long
 def test_a_stuck_flow_is_a_deadlock(
     fleet: Client, shell: Shell, new_supervisor: NewSupervisor
 ) -> None:

@@ -222,6 +222,7 @@ def test_worker_needs_targets(
     assert "no ./workers here" in result.stderr
 
 
+@pytest.mark.long
 def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
     """The exit code is 1, and the traceback begins in the application."""
     (tmp_path / "bad.py").write_text("import no_such_module\n")

@@ -309,6 +309,7 @@ async def test_the_dashboard_and_a2a_show_no_secret(client: Client) -> None:
     assert "coordq-secrets" not in catalog
 
 
+@pytest.mark.long
 async def test_an_mcp_agent_cannot_write_the_masks_back(url: str, client: Client) -> None:
     """A model edits an item by sending what it was shown, with one field changed."""
     import mcp

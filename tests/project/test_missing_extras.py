@@ -28,6 +28,7 @@ def run_without_extras(program: str, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_everything_can_be_listed_and_only_use_names_the_extra(url: str) -> None:
     """Debuggers, documentation tools and mocks read every name."""
     program = """

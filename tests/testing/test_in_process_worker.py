@@ -130,6 +130,7 @@ def test_it_works_in_an_async_test(redis_url: str, namespace: str) -> None:
     assert asyncio.run(run()) != os.getpid()
 
 
+@pytest.mark.long
 def test_a_handler_that_does_not_stop_is_left_behind(client: Client) -> None:
     """A child process would exit here; the task is given back instead."""
     local, started, release = Agent("local"), threading.Event(), threading.Event()

@@ -97,6 +97,7 @@ def test_the_leader_warns_of_missing_compaction(
     assert 0.1 < scrape(supervisor)("coordq_etcd_quota_used_ratio") < 0.5
 
 
+@pytest.mark.long
 async def test_a_trim_leaves_no_keys_and_a_late_writer_does_not_refill_them(
     etcd: EtcdCluster,
 ) -> None:
@@ -147,6 +148,7 @@ def move_data(etcd: EtcdCluster, source: str, target: str) -> None:
     etcd.restart(0)
 
 
+@pytest.mark.long
 def test_a_reader_notices_a_log_that_has_grown_back_with_other_entries(etcd: EtcdCluster) -> None:
     """Its state would otherwise be made of two histories."""
     with coordq.connect_consensus(etcd.url, timeout=LONG_S) as store:
@@ -164,6 +166,7 @@ def test_a_reader_notices_a_log_that_has_grown_back_with_other_entries(etcd: Etc
             next(reader)
 
 
+@pytest.mark.long
 def test_nobody_goes_on_silently_after_a_restore(
     etcd: EtcdCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -133,7 +133,7 @@ def test_close_resigns_wakes_waiters_and_ends_the_thread(
         own.get("k")
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @one_store
 def test_a_forgotten_client_leaves_no_thread(store_url: str | None) -> None:
     """Programs connect for each request, and do not always close."""
@@ -165,7 +165,7 @@ with coordq.connect_consensus(sys.argv[1] or None, namespace=sys.argv[2]) as con
 """
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_neither_a_fork_nor_ctrl_c_disturbs_a_term(store_url: str | None, namespace: str) -> None:
     """The child can use the client, does not lead, and does not resign for its parent."""
     python = [sys.executable, "-Wignore::DeprecationWarning"]  # about a fork beside a thread

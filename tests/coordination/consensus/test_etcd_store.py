@@ -440,6 +440,7 @@ def test_a_member_that_returns_from_a_cut_unseats_no_leader() -> None:
         assert not all(return_raises_term(etcd) for _ in range(5))
 
 
+@pytest.mark.long
 def test_without_pre_vote_it_does() -> None:
     """So the test above can fail, and the guide has a reason to ask for --pre-vote."""
     with start_cluster(proxied=True, words=["--pre-vote=false"]) as etcd:

@@ -124,6 +124,7 @@ def test_a_member_that_holds_the_gil_lives_and_a_killed_one_restarts_under_its_n
             assert [one.name for one in observer.members()] == ["busy", "observer", "victim"]
 
 
+@pytest.mark.long
 def test_a_fleet_has_one_member_for_each_worker_and_its_supervisor(
     client: Client, shell: Shell, new_spawner: NewSpawner
 ) -> None:

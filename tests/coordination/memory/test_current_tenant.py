@@ -296,6 +296,7 @@ def system(text: str):
 """
 
 
+@pytest.mark.long
 def test_a_program_has_the_tenant_of_its_task_or_is_refused(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:

@@ -200,6 +200,7 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 
+@pytest.mark.long
 def test_the_model_finds_an_entry_that_shares_no_word(memory: MemoryAPI) -> None:
     """They are less similar than routing demands. An entry on another subject is left out."""
     memory = memory.using(embedder=encoder())

@@ -145,7 +145,7 @@ def test_an_entry_without_a_vector_competes_by_its_words(memory: MemoryAPI) -> N
     assert texts(memory.search("invoice 4711")) == ["the invoice 4711 is paid", "a bill"]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_the_model_reads_beyond_its_window_and_leaves_other_scripts_to_words(
     memory: MemoryAPI,
 ) -> None:

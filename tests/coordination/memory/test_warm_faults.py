@@ -202,7 +202,7 @@ def test_an_index_follows_a_redis_that_lost_writes(client: Client) -> None:
     assert texts(memory.search()) == ["later", "old"]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.usefixtures("server_binary")
 def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
     """An add that the replica lacks is lost, also from the index, and can be made again."""

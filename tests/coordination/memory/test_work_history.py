@@ -200,7 +200,7 @@ def test_snapshots_that_are_taken_at_once_stay_within_the_limit(client: Client) 
     assert len(set(flat[1::2])) == len(found) == 24
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_snapshots_of_many_plans_leave_room_for_other_entries(
     new_server: Callable[..., Server],
 ) -> None:

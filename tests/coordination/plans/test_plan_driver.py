@@ -307,6 +307,7 @@ def test_an_item_that_ends_its_cancel_after_the_retry_goes_on(client: Client) ->
         assert handle.result(WITHOUT_POLLING_S)["a"] == held.id
 
 
+@pytest.mark.long
 def test_again_waits_for_room_in_a_queue(client: Client) -> None:
     """The other items start meanwhile."""
     edit(client, a=item("a", options={"queue": "small"}), b=item("b"))
@@ -416,6 +417,7 @@ def test_a_review_sends_the_draft_and_itself_back(client: Client) -> None:
     assert worked == ["again", "mail"]
 
 
+@pytest.mark.long
 def test_ready_items_start_in_the_order_of_the_plan(client: Client) -> None:
     """The driver starts them concurrently, in more than one round."""
     names = [f"i{number}" for number in range(130)]

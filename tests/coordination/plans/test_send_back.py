@@ -40,6 +40,7 @@ def test_a_reviewer_only_reopens_the_build(fleet: PlanFleet, ada: Plan, end: str
     assert [item.round for item in ada] == [2, 2, 2, 1]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("ada")
 def test_the_next_claimant_gets_the_earlier_work_and_the_reason(fleet: PlanFleet) -> None:
     """There are more rounds than an item remembers tasks, all with the same reason."""

@@ -136,7 +136,7 @@ def test_any_order_of_calls_and_losses_converges(fleet: PlanFleet, seed: int) ->
     assert [one.replica.plan.counter("n").value for one in replicas] == [edits] * 4
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_writer_is_killed_between_edit_and_send(fleet: PlanFleet) -> None:
     """What was acknowledged stays, no edit arrives in part, and the name can write again."""
     ada = fleet.open("ada", trim_after=10)

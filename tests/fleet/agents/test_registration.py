@@ -81,6 +81,7 @@ def test_worker_registers_and_unregisters_its_agents(
     assert kinds == ["agent-registered", "agent-left"]
 
 
+@pytest.mark.long
 def test_handler_receives_the_persona_of_its_agent(
     new_worker: NewWorker, client: Client, both: tuple[str, ...]
 ) -> None:
@@ -93,6 +94,7 @@ def test_handler_receives_the_persona_of_its_agent(
     assert client.tasks.run("who_apart", timeout=20) == "short"
 
 
+@pytest.mark.long
 def test_ping_is_answered_by_every_child_with_the_agent(
     new_worker: NewWorker, client: Client
 ) -> None:
@@ -111,6 +113,7 @@ def test_ping_is_answered_by_every_child_with_the_agent(
     assert (pings["ann"].state, pings["ann"].replies, pings["ann"].silent) == ("external", 0, ())
 
 
+@pytest.mark.long
 def test_ping_reports_a_stopped_child_as_silent(new_worker: NewWorker, client: Client) -> None:
     """Its parent still sends heartbeats, which says nothing about the child."""
     worker = new_worker(processes=2, stall_after_s=600.0)
@@ -167,6 +170,7 @@ def test_leader_notices_crashed_agents(redis_url: str, client: Client) -> None:
     assert client.agents.stand_ins()["ann"].by == "bob"
 
 
+@pytest.mark.long
 def test_worker_that_was_declared_dead_registers_again(
     new_worker: NewWorker, client: Client, redis_url: str
 ) -> None:

@@ -143,7 +143,7 @@ def test_waiting_for_lost_messages_is_limited(
     assert {str(loss.reason) for loss in consumer.buffer.losses} <= {"buffer-full", "timeout"}
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @given(steps, channel_sets, st.integers(0, 2**16))
 def test_a_new_consumer_does_not_wait_for_older_messages(
     history: list[Step], hears: frozenset[str], seed: int
@@ -261,7 +261,7 @@ def messages_of(
 # -- clocks --------------------------------------------------------------------------------------
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @given(steps)
 def test_clocks_are_decoded_as_they_were_encoded(history: list[Step]) -> None:
     """For any history."""

@@ -147,6 +147,7 @@ def test_failed_messages_are_kept_beyond_ten_thousand(bus: BusShard, client: Cli
     assert len(client.bus.dead_letters.list(limit=20_000)) == 10_251
 
 
+@pytest.mark.long
 def test_the_overflow_of_a_deleted_listener_is_capped(
     bus: BusShard, client: Client, redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

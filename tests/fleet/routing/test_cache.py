@@ -61,7 +61,7 @@ def test_hits_for_the_same_text_return_its_own_decision(texts: list[str]) -> Non
             assert found.routes == router.route(text, fresh=True).routes
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @given(st.lists(requests, min_size=1, max_size=20))
 def test_the_same_texts_get_the_same_decisions(texts: list[str]) -> None:
     """Nothing is random, not even which hits are compared."""

@@ -113,6 +113,7 @@ def test_worker_that_cannot_start_is_given_up(new_spawner: NewSpawner, client: C
     assert "no_such_module" in spawner.log()
 
 
+@pytest.mark.long
 def test_workers_finish_their_tasks_when_the_spawner_is_killed(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -253,6 +254,7 @@ def test_name_of_a_fleet_is_unique_while_it_runs(
         wait_until(lambda: third.status()["pid"] == third.pid)
 
 
+@pytest.mark.long
 def test_spawner_survives_an_outage_of_redis(
     new_spawner: NewSpawner, new_server: Callable[..., Server]
 ) -> None:
@@ -268,6 +270,7 @@ def test_spawner_survives_an_outage_of_redis(
     assert spawner.stop() == 0
 
 
+@pytest.mark.long
 def test_invalid_fleet_file_starts_nothing(tmp_path: Path, namespace: str) -> None:
     """Half a fleet is worse than none."""
     spawner = SpawnerProcess(tmp_path, "redis://127.0.0.1:1", namespace, IDLE + "concurency = 3")

@@ -77,7 +77,7 @@ def test_supervisors_survive_the_loss_of_all_data(
         assert all(epoch > old for epoch in later)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_leader_steps_down_when_redis_hangs(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:
@@ -92,7 +92,7 @@ def test_leader_steps_down_when_redis_hangs(
         assert supervisor.wait_until_it_leads(times=2) > first
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_supervisor_ends_without_resigning_when_redis_hangs(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:

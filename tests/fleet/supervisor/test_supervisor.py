@@ -39,6 +39,7 @@ def events_of(shard: ShardClient, kind: str) -> list[Event]:
     return [event for event in shard.events() if event.kind == kind]
 
 
+@pytest.mark.long
 def test_one_of_two_supervisors_leads(shard: ShardClient, new_supervisor: NewSupervisor) -> None:
     """The other one stands by."""
     first, second = new_supervisor(), new_supervisor()
@@ -48,6 +49,7 @@ def test_one_of_two_supervisors_leads(shard: ShardClient, new_supervisor: NewSup
     assert f"stand-by: {first.name} leads" in second.log()
 
 
+@pytest.mark.long
 def test_leader_that_is_stopped_resigns(shard: ShardClient, new_supervisor: NewSupervisor) -> None:
     """Its successor does not wait for the end of the lease."""
     first, second = new_supervisor(), new_supervisor()
@@ -72,6 +74,7 @@ def test_another_supervisor_takes_over_when_the_leader_is_killed(
     assert events_of(shard, "leader-elected")[-1].detail.endswith(f"after {first.name} went silent")
 
 
+@pytest.mark.long
 def test_leader_that_was_suspended_changes_nothing(
     shard: ShardClient, new_supervisor: NewSupervisor
 ) -> None:
@@ -180,6 +183,7 @@ def test_leader_reclaims_and_promotes_tasks_without_any_worker(
     wait_until(lambda: {shard.state(expired), shard.state(scheduled)} == {"ready"})
 
 
+@pytest.mark.long
 def test_claim_is_reclaimed_when_its_lease_expires(
     shard: ShardClient, new_supervisor: NewSupervisor
 ) -> None:

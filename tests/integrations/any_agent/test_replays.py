@@ -127,6 +127,7 @@ def test_a_stored_answer_goes_only_to_the_same_conversation(tasks: Tasks, change
     assert ("The model was asked again" in tasks.log(handle)) is not is_same
 
 
+@pytest.mark.long
 def test_an_answer_is_not_lent_if_its_conversation_had_other_instructions_too(tasks: Tasks) -> None:
     """One of two parallel reviewers had answered, and the other one comes first in the replay."""
     tasks.provider.held_call = 1

@@ -43,6 +43,7 @@ pytestmark = pytest.mark.integration
 TOO_MANY = HttpRefusal(429, headers={"retry-after": "0.01"})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sdk", ["chat", "anthropic"])
 def test_after_a_kill_only_the_interrupted_request_is_sent_again(
     sdk: str, client: Client, provider: LocalProvider, new_worker: NewWorker, tmp_path: Path
@@ -441,6 +442,7 @@ def test_a_waiting_request_lends_its_slot_and_stops_the_timeout(
         wait_until(lambda: handle.describe().state == "cancelled")
 
 
+@pytest.mark.long
 def test_a_request_continues_after_its_wait_for_a_limit(tasks: Tasks) -> None:
     """An ordinary step would end its run for a wait this long, and the tool would run again."""
     tasks.client.limits.set("model", rate="1/3s")

@@ -60,6 +60,7 @@ def test_commands_use_the_settings_and_keep_their_exit_codes(
     assert "There is no command" in project.manage("coordq", "lsit", code=2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "targets", [(), pytest.param(("probes/tasks.py",), marks=pytest.mark.long)]
 )
@@ -75,6 +76,7 @@ def test_the_plain_worker_sets_django_up(
     assert task.result(60) == 0
 
 
+@pytest.mark.long
 def test_the_plain_worker_refuses_another_redis_than_that_of_the_settings(
     tmp_path: Path, url: str
 ) -> None:
@@ -86,6 +88,7 @@ def test_the_plain_worker_refuses_another_redis_than_that_of_the_settings(
     assert "manage.py coordq" in output
 
 
+@pytest.mark.long
 def test_the_worker_suggests_commands_with_manage_py(
     tmp_path: Path, client: Client, url: str
 ) -> None:
@@ -228,6 +231,7 @@ def test_a_task_in_a_transaction_warns_of_a_private_redis(
     assert "COORDQ_URL is not set" in Project(tmp_path).shell(DELAY_IN_TRANSACTION)
 
 
+@pytest.mark.long
 def test_the_plain_command_says_that_it_ignores_the_settings(
     tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ def test_an_async_run_closes_its_connection(
         wait_until(lambda: not plain.execute(query, [pid]).fetchall(), what="the session's end")
 
 
+@pytest.mark.long
 def test_a_query_that_hangs_delays_neither_its_timeout_nor_other_tasks(
     site: tuple[Project, Client],
 ) -> None:

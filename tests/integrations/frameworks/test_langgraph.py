@@ -948,6 +948,7 @@ def test_a_node_may_use_a_tools_result_that_cannot_be_stored(scene: Scene) -> No
     assert scene.effects == ["connect"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tool_is_made_in", ["handler", "node", "subgraph"])
 def test_a_skipped_node_restores_the_closure_of_its_tool(
     scene: Scene, tool_is_made_in: str

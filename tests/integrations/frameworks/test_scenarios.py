@@ -380,6 +380,7 @@ def test_a_model_call_reserves_its_estimate_and_then_pays_what_it_has_used(runs:
     wait_until(lambda: runs.client.limits.get("model").spent == paid)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("worker")
 def test_agents_with_a_limit_stay_under_the_quota_of_their_provider(runs: AgentRuns) -> None:
     """Neither bucket refills during the test, so a stalled machine cannot change the outcome."""

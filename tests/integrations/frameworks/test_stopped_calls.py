@@ -118,6 +118,7 @@ def test_a_timeout_ends_the_call_of_a_sync_task(client: Client, provider: LocalP
         assert provider.abandoned.wait(60)
 
 
+@pytest.mark.long
 def test_the_timeout_of_a_step_ends_the_call_inside(
     client: Client, provider: LocalProvider
 ) -> None:

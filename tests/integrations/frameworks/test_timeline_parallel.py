@@ -193,6 +193,7 @@ def labels(desk: Desk, task_id: str) -> list[str]:
     return rows
 
 
+@pytest.mark.long
 def test_a_retry_from_a_failed_tool_keeps_the_tool_beside_it(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +218,7 @@ def test_a_retry_from_a_failed_tool_keeps_the_tool_beside_it(
     assert (Shops.current.mails, Shops.current.refunds) == (["A-1"], 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("desk", ["pydantic_ai"], indirect=True)
 def test_an_interrupted_tool_has_a_row_and_the_preview_names_it(desk: Desk) -> None:
     desk.provider.model = lambda _: ("", [("browse", {}), ("refund", {"amount": 5})])

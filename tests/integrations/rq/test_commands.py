@@ -33,6 +33,7 @@ def wait_for_end(client: coordq.Client, task: str) -> None:
     wait_until(lambda: client.tasks.get(task).state.ended, what="the end of the task")
 
 
+@pytest.mark.long
 def test_top_shows_a_worker_as_busy_from_its_next_heartbeat(
     shell: Shell, queue: Queue, new_worker: NewWorker
 ) -> None:

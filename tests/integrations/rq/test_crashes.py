@@ -91,6 +91,7 @@ def test_a_killed_job_runs_again(
     assert client.tasks.result(task_id(job), timeout=60) == {"rq_status": "finished"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["horse", "child"])
 def test_what_a_job_has_started_ends_with_it(
     new_worker: NewWorker, queue: Queue, victim: str
@@ -167,6 +168,7 @@ def test_a_kill_after_a_failure_leaves_no_dependent_behind(
     assert len(runs(job)) == 1
 
 
+@pytest.mark.long
 def test_a_kill_after_the_claim_loses_nothing(new_worker: NewWorker, queue: Queue) -> None:
     """The job has left RQ's list, and nothing of RQ's code has run yet."""
     job = queue.enqueue("jobs.flaky", 0)
@@ -218,6 +220,7 @@ def test_a_horse_without_its_lease_schedules_no_retry(new_worker: NewWorker, que
     assert job.id not in queue.scheduled_job_registry
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [b"rq:suspended", b"rq-outcome:"])
 def test_a_lost_reply_repeats_nothing(
     new_worker: NewWorker, queue: Queue, rq_server: Server, client: coordq.Client, lost: bytes
@@ -236,6 +239,7 @@ def test_a_lost_reply_repeats_nothing(
             client.tasks.result(task_id(job), timeout=60)
 
 
+@pytest.mark.long
 def test_a_job_outlives_a_restart_of_redis(
     new_worker: NewWorker, new_server: Callable[..., Server]
 ) -> None:
@@ -331,6 +335,7 @@ def test_an_interrupted_job_goes_back_to_rq(
         assert result_of(job) == 2
 
 
+@pytest.mark.long
 def test_a_child_gives_its_job_back_when_its_parent_dies(
     new_worker: NewWorker, queue: Queue
 ) -> None:
@@ -361,6 +366,7 @@ def test_a_status_that_a_callback_has_saved_is_no_commit(
     assert result_of(good) == 2
 
 
+@pytest.mark.long
 def test_an_id_that_is_enqueued_again_keeps_nothing_of_a_killed_run(
     new_worker: NewWorker, queue: Queue
 ) -> None:
@@ -375,6 +381,7 @@ def test_an_id_that_is_enqueued_again_keeps_nothing_of_a_killed_run(
     assert queue.started_job_registry.get_job_ids() == []
 
 
+@pytest.mark.long
 def test_a_job_that_is_done_waits_while_redis_is_full(
     new_worker: NewWorker, queue: Queue, rq_server: Server
 ) -> None:

@@ -91,6 +91,7 @@ def records(queue: Queue, job: Job) -> dict[str, object]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("endings", [COMMON, pytest.param(SLOW, marks=pytest.mark.long)])
 def test_each_ending_is_recorded_as_by_rq(
     new_worker: NewWorker,

@@ -72,6 +72,7 @@ def orders(database: Any) -> list[str]:
     return sorted(name for (name,) in database.execute("SELECT name FROM orders"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pool", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_django_project_runs_with_its_settings(
     rq_server: Server,
@@ -102,7 +103,7 @@ def test_a_django_project_runs_with_its_settings(
         assert callbacks(bad) == ["handler ValueError"]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize("has_own", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_project_is_told_that_its_own_rqworker_is_not_run(
     rq_server: Server, tmp_path: Path, *, has_own: bool
@@ -122,6 +123,7 @@ def test_a_project_is_told_that_its_own_rqworker_is_not_run(
     assert ("the app core has its own command `rqworker`" in done.stderr) is has_own
 
 
+@pytest.mark.long
 def test_a_project_that_sets_django_up_by_itself_loses_no_rows(
     rq_server: Server, queue: Queue, database: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

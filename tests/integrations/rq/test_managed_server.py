@@ -47,7 +47,7 @@ def test_jobs_run_under_the_user_of_coordq_acl(
     assert set(denials(rq_server, "main")) <= {"client|setinfo", "client|info", "client|list"}
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [(["--rq"], 0, "nothing left to do"), ([], 1, "`coordq acl writer --namespace main --rq`")],

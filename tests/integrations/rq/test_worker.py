@@ -57,6 +57,7 @@ def test_queues_are_emptied_in_order_or_in_turn(
     assert connection.lrange("notes", 0, -1) == [letter.encode() for letter in order]
 
 
+@pytest.mark.long
 def test_forks_reuse_a_connection_only_if_it_is_clean(new_worker: NewWorker, queue: Queue) -> None:
     """Or a job would read the reply to a command of the one before it."""
     jobs = [queue.enqueue("jobs.add", number, number) for number in (0, 1, 2, 3, 4, 5)]
@@ -154,6 +155,7 @@ def test_scheduled_jobs_run_once_beside_a_scheduler_of_rq(
         assert {len(runs(job)) for job in jobs} == {1}
 
 
+@pytest.mark.long
 def test_scheduling_goes_on_during_a_job_and_after_a_death(
     new_worker: NewWorker, queue: Queue
 ) -> None:
@@ -170,6 +172,7 @@ def test_scheduling_goes_on_during_a_job_and_after_a_death(
     assert result_of(queue.enqueue("jobs.flaky", 1, retry=Retry(max=1, interval=1))) == 2
 
 
+@pytest.mark.long
 def test_a_timeout_ends_a_call_that_takes_no_signal(new_worker: NewWorker, queue: Queue) -> None:
     """RQ's signal ends a sleep. In C code it is never handled, and the horse is killed."""
     new_worker()
@@ -181,6 +184,7 @@ def test_a_timeout_ends_a_call_that_takes_no_signal(new_worker: NewWorker, queue
     assert len(runs(blocked)) == 1
 
 
+@pytest.mark.long
 def test_commands_end_a_job_for_good(
     new_worker: NewWorker, queue: Queue, client: coordq.Client
 ) -> None:
@@ -248,6 +252,7 @@ def test_either_side_can_retry_a_failed_job(
     assert client.tasks.list(state="failed") == []
 
 
+@pytest.mark.long
 def test_the_classes_and_handlers_of_the_application_are_used(
     new_worker: NewWorker, queue: Queue
 ) -> None:

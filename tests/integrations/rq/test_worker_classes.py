@@ -134,6 +134,7 @@ def test_a_job_does_not_run_again_if_its_class_records_no_failure(
     assert [len(runs(job)) for job in jobs] == [1, 1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["shutdown", pytest.param("lease", marks=pytest.mark.long)])
 def test_a_job_without_a_horse_is_ended_too(new_worker: NewWorker, queue: Queue, end: str) -> None:
     """What counts is where the job runs, and not from which class the worker derives."""
@@ -153,6 +154,7 @@ def test_a_job_without_a_horse_is_ended_too(new_worker: NewWorker, queue: Queue,
         assert (worker.wait(), queue.job_ids) == (0, [job.id])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "start",
     [

@@ -116,6 +116,7 @@ def test_flows_are_filtered_and_paged(client: Client, tab: Tab) -> None:
         expect(tab.rows("Flows")).to_have_count(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["script", pytest.param("megabyte", marks=pytest.mark.long)])
 def test_hostile_text_in_a_flow(client: Client, tab: Tab, kind: str) -> None:
     """It is in the description, a condition on an edge, an error and the reason of a cancel."""

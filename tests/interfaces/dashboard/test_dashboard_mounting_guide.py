@@ -16,7 +16,7 @@ from tests.integrations.django.support import Command, Project
 from tests.pages import DOCS, read_example
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 PAGE = "production/dashboard"
 EXAMPLES = DOCS / "examples/production"
@@ -186,7 +186,6 @@ def test_fastapi_asks_for_the_password(tmp_path: Path, client: Client, url: str)
         assert can_pause(browser, client, "/coordq", OWN_PAGE)
 
 
-@pytest.mark.long
 def test_starlette_lets_only_operators_act(tmp_path: Path, client: Client, url: str) -> None:
     """`authorize` can give each user a scope of their own."""
     pytest.importorskip("starlette")

@@ -84,6 +84,7 @@ def test_an_action_says_that_redis_is_away(
     expect(tab.toast).to_have_count(0)
 
 
+@pytest.mark.long
 def test_an_action_that_a_frozen_redis_has_received_has_an_unknown_outcome(
     new_server: Callable[..., Server], new_dashboard: NewDashboard, new_tab: NewTab
 ) -> None:

@@ -61,6 +61,7 @@ def test_queues_are_filtered_sorted_and_paged(client: Client, tab: Tab) -> None:
     expect(tab.rows("Queues")).to_have_count(50)
 
 
+@pytest.mark.long
 def test_the_keyboard_is_enough(client: Client, tab: Tab) -> None:
     """The focus stays on the button that was pressed, and returns to it after a question."""
     client.tasks.enqueue("job", queue="mail")

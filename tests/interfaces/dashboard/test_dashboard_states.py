@@ -243,6 +243,7 @@ def test_a_schedule_shows_its_jitter_its_zone_and_the_states_of_its_runs(client:
 # -- Reading in full -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_dead_message_is_found_and_read_in_full(client: Client) -> None:
     """Its secret is masked everywhere, also in the error. Actions keep to the search."""
     body = {"password": "hunter2hunter2", "text": "word " * 10_000 + "end"}

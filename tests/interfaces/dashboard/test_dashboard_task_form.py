@@ -298,6 +298,7 @@ def test_only_permitted_tasks_are_started(store: Client, server: DashboardProces
     assert task_ids(store) == before
 
 
+@pytest.mark.long
 def test_a_read_only_dashboard_starts_nothing(
     store: Client, store_url: str, new_dashboard: NewDashboard
 ) -> None:
@@ -318,6 +319,7 @@ def check_on_desktop_and_phone(tab: Tab) -> None:
     assert tab.dialog.evaluate("dialog => dialog.scrollWidth === dialog.clientWidth")
 
 
+@pytest.mark.long
 def test_a_task_is_started_from_the_catalog(
     store: Client, server: DashboardProcess, new_tab: NewTab
 ) -> None:
@@ -345,6 +347,7 @@ def test_a_task_is_started_from_the_catalog(
     expect(tab.content).to_contain_text("01067")
 
 
+@pytest.mark.long
 def test_a_copy_needs_its_secrets_again(
     store: Client, server: DashboardProcess, new_tab: NewTab
 ) -> None:
@@ -396,6 +399,7 @@ def test_unedited_arguments_come_back_unchanged(
     assert started(store, tab.toast.inner_text()).args == args
 
 
+@pytest.mark.long
 def test_dates_durations_and_bytes_arrive_as_they_were_typed(
     store: Client, server: DashboardProcess, new_tab: NewTab
 ) -> None:
@@ -469,6 +473,7 @@ def test_a_form_outlasts_a_network_cut(
     assert started(store, tab.toast.inner_text()).args == {"order": 4711}
 
 
+@pytest.mark.long
 def test_signing_in_says_what_is_wrong_and_signing_out_ends_access(
     server: DashboardProcess, new_tab: NewTab
 ) -> None:

@@ -27,6 +27,7 @@ def search(tab: Tab, text: str) -> None:
         box.press("Enter")
 
 
+@pytest.mark.long
 def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     """Each filter narrows the list and stands in the URL. Two pages show each task once."""
     wanted = client.tasks.enqueue_many([("send", {})] * 55, queue="mail", tenant="acme")
@@ -57,6 +58,7 @@ def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
     expect(tab.content).to_contain_text("'yesterday' is not a time.")
 
 
+@pytest.mark.long
 def test_tasks_are_found_by_their_arguments(client: Client, tab: Tab) -> None:
     """The search keeps its text across tabs, matches no secret, and offers no bulk cancel."""
     succeeded = client.tasks.enqueue("charge", {"order": "A-123"}).id
@@ -246,6 +248,7 @@ def test_an_opened_row_of_an_agent_has_the_width_of_the_table(client: Client, ta
     tab.check_all_looks()
 
 
+@pytest.mark.long
 def test_the_page_of_a_first_task_shows_and_cancels_its_job(client: Client, tab: Tab) -> None:
     job_id = start_job(client)
     card = tab.page.locator("#job")

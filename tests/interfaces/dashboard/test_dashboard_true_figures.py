@@ -15,7 +15,7 @@ from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.test_dashboard_states import page
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 agent = Agent("writer")
 
@@ -36,7 +36,6 @@ def plan_json(client: Client, name: str) -> Any:
         return json.loads(command.communicate()[0])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("has_run", [False, True])
 def test_a_rejected_round_is_shown_and_still_counts(
     client: Client, tab: Tab, *, has_run: bool
@@ -72,7 +71,6 @@ def test_a_rejected_round_is_shown_and_still_counts(
     expect(tab.content).to_contain_text("Waits for reveiw, which is not in the plan.")
 
 
-@pytest.mark.long
 def test_a_stopped_plan_says_why_and_expects_no_end(client: Client, tab: Tab) -> None:
     with client.plans.open("book", me="ada") as plan:
         plan.add("a", task="write", args={"units": 900})

@@ -258,6 +258,7 @@ async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatc
         assert (await http.get("https://example.com/queue/openapi.json")).is_success
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "path"), [("api", "/tasks/add"), ("a2a", "/agents/any"), ("mcp --http", "")]
 )

@@ -197,6 +197,7 @@ async def test_replicas_expire_on_an_idle_server(
         assert await shown(call) == {"a": "todo"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_cached_copy_equals_a_new_copy(fleet: PlanFleet, seed: int) -> None:
     """Tasks end while no replica is open, so the copy shows states that no edit has stored."""

@@ -130,6 +130,7 @@ async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
         assert "unfinished" not in await call("task_claim")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["term", "kill"])
 def test_the_task_of_a_server_that_is_ended_goes_to_the_next_agent(
     client: Client, url: str, number: int
@@ -207,6 +208,7 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         assert (task.describe().attempt, task.describe().crashes) == (int(tool == "task_claim"), 0)
 
 
+@pytest.mark.long
 async def test_messages_are_acknowledged_by_the_next_call(client: Client, url: str) -> None:
     """A client that exits right after reading may never have seen the answer."""
     async with over_stdio(url, "--me=ada") as call:
@@ -221,6 +223,7 @@ async def test_messages_are_acknowledged_by_the_next_call(client: Client, url: s
         assert client.bus.channel("@ada").entries == 0
 
 
+@pytest.mark.long
 async def test_parallel_reads_return_each_message_once(client: Client, url: str) -> None:
     """Models often make several tool calls at the same time."""
     async with over_stdio(url, "--me=ada") as call:
@@ -258,6 +261,7 @@ async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url:
         assert "?" in (await call("plan_edit", plan="p", start=r'["\ud800"]'))["not_started"]
 
 
+@pytest.mark.long
 def test_the_example_of_the_guide_works_through_its_plan(url: str) -> None:
     """The guide's program is the first thing that a user tries."""
     program = DOCS / "examples/agents/mcp_client.py"

@@ -38,7 +38,7 @@ from tests.work.manual_worker import claim_task, finish_task, id_from_an_hour_ag
 from tests.work.worker.process_tree import ProcessTree
 from tests.work.worker.worker_process import WorkerProcess
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 AGENT = """
 import asyncio

@@ -111,6 +111,7 @@ def test_a_worker_replaces_the_listed_functions_and_no_others(
         assert worker.replaced_in_parent() == set()
 
 
+@pytest.mark.long
 def test_the_integrations_replace_the_listed_functions_and_no_others(
     worker: DescribedWorker, client: coordq.Client
 ) -> None:
@@ -120,6 +121,7 @@ def test_the_integrations_replace_the_listed_functions_and_no_others(
     assert replaced - listed_under("Replaced functions") == listed_under("Agent frameworks")
 
 
+@pytest.mark.long
 def test_a_replay_replaces_the_listed_functions_of_clients(
     worker: DescribedWorker, client: coordq.Client
 ) -> None:
@@ -131,6 +133,7 @@ def test_a_replay_replaces_the_listed_functions_of_clients(
     assert replaced - listed_under("Replaced functions") == set(map(defining_name, names))
 
 
+@pytest.mark.long
 def test_patches_that_the_page_does_not_name_are_found(
     worker: DescribedWorker, client: coordq.Client
 ) -> None:

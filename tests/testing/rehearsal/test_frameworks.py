@@ -7,7 +7,7 @@ import pytest
 from benchmarks.provider import LocalProvider, script
 from tests.testing.rehearsal.applications import rehearse_source
 
-pytestmark = pytest.mark.long  # CI still runs these, through scripts/test-rehearsal.
+pytestmark = pytest.mark.long
 
 TOOLS = '''
 session = {}

@@ -16,7 +16,7 @@ from coordq.testing import rehearse
 from tests.servers import Server
 from tests.testing.rehearsal.applications import rehearse_source, write_application
 
-pytestmark = pytest.mark.long  # CI still runs these, through scripts/test-rehearsal.
+pytestmark = pytest.mark.long
 
 WAITING = """
     @agent.task

@@ -116,6 +116,7 @@ def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str)
     assert states == ["ready", "skipped"] * 60
 
 
+@pytest.mark.long
 def test_a_retry_keeps_the_condition_values_of_a_large_result(client: coordq.Client) -> None:
     """Redis cannot find the last value, and would skip the node that has failed before."""
     agent, flow = coordq.Agent("rows"), coordq.Flow("large")

@@ -357,6 +357,7 @@ def test_a_rewind_that_races_for_the_journal(server: Server, client: coordq.Clie
     assert outcomes <= {("ready", False), ("succeeded", True)}
 
 
+@pytest.mark.long
 def test_doctor_measures_finished_runs_within_a_fifth(
     server: Server, client: coordq.Client
 ) -> None:

@@ -189,6 +189,7 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
         assert client.queues.get("default").succeeded == succeeded + 2  # no child has run again
 
 
+@pytest.mark.long
 def test_a_result_expires_early_after_its_parent_has_expired(
     server: Server, client: coordq.Client
 ) -> None:

@@ -192,6 +192,7 @@ def assert_consistent(client: coordq.Client) -> None:
         assert Audit(engine, shard, dry_run=True).run().findings == []
 
 
+@pytest.mark.long
 def test_a_tenant_is_erased(client: coordq.Client, tmp_path: Path) -> None:
     with InProcessWorker(client, agent, editor):
         fill_tenant(client, "acme", SECRET, "one")
@@ -234,6 +235,7 @@ def test_a_job_is_erased(cluster: Cluster, namespace: str, tmp_path: Path) -> No
         assert client.jobs.get(job_id).erase().deleted == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "script",
     [
@@ -262,6 +264,7 @@ def test_an_interrupted_erase_is_repeated(
     assert_consistent(client)
 
 
+@pytest.mark.long
 def test_a_full_redis_is_erased(
     new_server: Callable[..., Server], namespace: str, tmp_path: Path
 ) -> None:
@@ -416,6 +419,7 @@ def test_a_large_value_is_erased_after_its_task_is_forgotten(
     assert places_with(client, tmp_path, SECRET) == {}
 
 
+@pytest.mark.long
 def test_old_pages_and_expired_tasks_are_erased(client: coordq.Client, tmp_path: Path) -> None:
     """The errors fill several pages of the history and of the delivery log."""
     with client.bus.subscribe("orders", group="shop") as orders:
@@ -439,6 +443,7 @@ def test_old_pages_and_expired_tasks_are_erased(client: coordq.Client, tmp_path:
     assert client.bus.delivery(first.id) == delivery
 
 
+@pytest.mark.long
 def test_stores_that_cannot_be_reached_are_reported(
     client: coordq.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -429,6 +429,7 @@ def test_an_inner_step_uses_the_permit_of_the_step_around_it(client: Client) -> 
     expect(client, spent=30, running=0)
 
 
+@pytest.mark.long
 def test_a_wait_inside_a_step_repeats_nothing_and_counts_for_no_timeout(client: Client) -> None:
     """Such runs cannot end, but another task gets their slots."""
     client.limits.pause("api")
@@ -513,6 +514,7 @@ def test_one_of_two_steps_that_wait_for_each_other_fails(client: Client) -> None
     assert second.result(20) == "inner"
 
 
+@pytest.mark.long
 def test_many_waiting_steps_are_not_replayed_for_each_turn(client: Client) -> None:
     """All of them would ask again each time."""
     client.limits.set("api", rate="1/2.5s")

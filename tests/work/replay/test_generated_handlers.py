@@ -95,6 +95,7 @@ def test_generated_handlers_replay_exactly(
     assert "the replay continues without" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 @pytest.mark.parametrize("mode", ["on", "evicting"])
 def test_cached_runs_see_what_their_replays_see(

@@ -344,7 +344,7 @@ async def test_run_worker_cannot_run_in_an_event_loop() -> None:
         coordq.run_worker(agent)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_command_says_that_it_ignores_a_dotenv_file() -> None:
     """An empty list from the embedded server looks as if the tasks were lost."""
     Path(".env").write_text("REDIS_URL=redis://127.0.0.1:1\n")

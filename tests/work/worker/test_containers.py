@@ -151,6 +151,7 @@ def test_a_worker_that_cannot_replace_its_child_without_redis_is_alive(
     assert probe(port, "/readyz") == 503
 
 
+@pytest.mark.long
 def test_a_worker_with_a_blocked_event_loop_is_not_alive(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

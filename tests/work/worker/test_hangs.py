@@ -187,6 +187,7 @@ def test_a_handler_that_holds_the_gil_uses_its_attempts_and_times_out(
     assert (task.reason, task.attempt, task.crashes) == ("timeout", 2, 0)
 
 
+@pytest.mark.long
 def test_a_stalled_child_gets_no_drain_time(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_stalled_child_gets_no_drain_time(
     assert handle.describe().attempt == 0
 
 
+@pytest.mark.long
 def test_every_kind_of_handler_sees_the_drain(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

@@ -179,6 +179,7 @@ def test_heartbeats_do_not_wait_for_the_reclaiming_of_other_tasks(
     proxy.resume()
 
 
+@pytest.mark.long
 def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
     new_server: Callable[..., Server], new_worker: NewWorker, namespace: str, tmp_path: Path
 ) -> None:
@@ -206,6 +207,7 @@ def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
     assert "does not answer" not in worker.log()
 
 
+@pytest.mark.long
 def test_expired_lease_is_reclaimed_at_once_without_a_leader(
     new_worker: NewWorker, client: Client
 ) -> None:

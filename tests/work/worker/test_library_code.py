@@ -141,6 +141,7 @@ def test_stop_iteration_in_a_pool_of_its_own_fails_a_task(client: Client) -> Non
         first_row.enqueue(client).result(timeout=60)
 
 
+@pytest.mark.long
 def test_a_task_ends_only_after_its_thread_of_anyio(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -172,6 +173,7 @@ def test_a_task_ends_only_after_its_thread_of_anyio(
     assert state_beside_thread == "running"
 
 
+@pytest.mark.long
 @reads_proc
 def test_a_process_of_multiprocessing_ends_with_its_attempt(
     new_worker: NewWorker, client: Client, tmp_path: Path, targets: tuple[str]
@@ -192,6 +194,7 @@ def test_a_process_of_multiprocessing_ends_with_its_attempt(
     assert not (tmp_path / "went-on").exists()
 
 
+@pytest.mark.long
 @reads_proc
 def test_an_isolated_task_finishes_when_every_process_gets_sigterm(
     new_worker: NewWorker, client: Client, tmp_path: Path, targets: tuple[str]
@@ -222,6 +225,7 @@ def test_anyio_is_watched_if_a_handler_imports_it(
     wait_until(lambda: "is stuck" in worker.log())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["stubborn", pytest.param("stubborn_isolated", marks=pytest.mark.long)]
 )
@@ -235,6 +239,7 @@ def test_a_sync_loop_that_catches_everything_is_suspended(
     assert client.tasks.enqueue(name).result(timeout=60) == 7
 
 
+@pytest.mark.long
 def test_an_isolated_process_that_garbles_its_socket_is_killed(
     new_worker: NewWorker, client: Client, targets: tuple[str]
 ) -> None:

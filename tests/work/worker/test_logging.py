@@ -361,6 +361,7 @@ logging.root.addHandler(handler)
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("set_up", "level", "is_written"),
     [(ERROR_HANDLER, "info", False), (ERROR_HANDLER, "debug", True), ("", "info", True)],

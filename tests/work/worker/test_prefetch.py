@@ -66,6 +66,7 @@ def test_tasks_behind_slow_ones_return_to_their_queue(
     assert "WARNING" not in worker.log().upper()
 
 
+@pytest.mark.long
 def test_the_parent_returns_the_tasks_of_a_blocked_child(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -82,6 +83,7 @@ def test_the_parent_returns_the_tasks_of_a_blocked_child(
     assert "stale-outcome" not in {event.kind for event in client.events()}
 
 
+@pytest.mark.long
 def test_the_parent_returns_a_grant_that_comes_after_it_has_revoked(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -100,6 +102,7 @@ def test_the_parent_returns_a_grant_that_comes_after_it_has_revoked(
     assert set(backlog.finish().values()) == {1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", ["child dies", "machine dies"])
 def test_a_task_that_had_no_slot_survives_a_crash(
     trouble: str, new_worker: NewWorker, client: Client, tmp_path: Path

@@ -79,6 +79,7 @@ def test_result_is_delivered_after_the_outage(
     assert len(started(gate)) == 1
 
 
+@pytest.mark.long
 def test_worker_claims_tasks_again_after_an_outage(
     server: Server, new_worker: NewWorker, client: Client
 ) -> None:
@@ -108,6 +109,7 @@ def test_long_outage_is_logged_once(server: Server, new_worker: NewWorker, clien
     assert worker.log().count("answers again") == 1
 
 
+@pytest.mark.long
 def test_worker_can_be_stopped_during_an_outage(server: Server, new_worker: NewWorker) -> None:
     """SIGTERM is obeyed without Redis."""
     worker = new_worker(server.url)
@@ -130,6 +132,7 @@ def _is_quiet(log: Callable[[], str]) -> bool:
     return True
 
 
+@pytest.mark.long
 def test_worker_repeats_its_first_heartbeat(
     proxy: LossyProxy, new_worker: NewWorker, namespace: str
 ) -> None:

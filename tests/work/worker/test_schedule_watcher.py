@@ -117,6 +117,7 @@ def test_a_burst_runs_what_is_due_at_its_start(
     assert client.tasks.get(run.id).state == "succeeded"
 
 
+@pytest.mark.long
 def test_another_worker_takes_over_from_one_that_was_killed(
     schedules: ScheduleClient, new_worker: NewWorker
 ) -> None:

@@ -200,6 +200,7 @@ def test_other_tasks_finish_before_a_stuck_thread_is_interrupted(
     assert client.tasks.get(task_id).state == "cancelled"
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found in /proc")
 def test_the_subprocesses_of_a_stuck_task_end_with_it(
     new_worker: NewWorker, client: Client, path: Path
@@ -230,6 +231,7 @@ def test_a_message_is_delivered_again_when_its_hung_listener_is_gone(
         os.kill(first_pid, 0)
 
 
+@pytest.mark.long
 def test_a_shutdown_runs_the_finally_block_of_a_sync_task(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:

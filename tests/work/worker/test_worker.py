@@ -46,6 +46,7 @@ def test_worker_runs_a_task(new_worker: NewWorker, client: Client) -> None:
     assert client.tasks.run("echo", {"text": "hi"}, timeout=10) == "hi"
 
 
+@pytest.mark.long
 def test_tasks_are_shared_by_all_children(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -61,6 +62,7 @@ def test_tasks_are_shared_by_all_children(
     assert pids == dict.fromkeys(worker.children(), 4)
 
 
+@pytest.mark.long
 def test_a_child_is_listed_as_idle_again_after_its_task(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -133,6 +135,7 @@ def test_sync_handler_does_not_delay_the_others(
     assert slow.result(timeout=60) == "done"
 
 
+@pytest.mark.long
 def test_delayed_task_starts_in_time(new_worker: NewWorker, client: Client) -> None:
     """Without the wakeup it would start later: both children block for at least eleven seconds."""
     new_worker(processes=2)
@@ -155,6 +158,7 @@ def test_running_task_can_be_cancelled(
     wait_until(lambda: handle.describe().state == "cancelled", what="the end")
 
 
+@pytest.mark.long
 def test_cancel_that_missed_the_inbox_arrives_with_a_heartbeat(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -262,6 +266,7 @@ def test_burst_worker_waits_for_tasks_that_its_tasks_enqueue(
     assert client.queues.get("default").succeeded == 21
 
 
+@pytest.mark.long
 def test_child_is_replaced_after_max_tasks(new_worker: NewWorker, client: Client) -> None:
     """--max-tasks-per-child limits what a library that leaks memory can do."""
     worker = new_worker(max_tasks=10, concurrency=2)
@@ -274,6 +279,7 @@ def test_child_is_replaced_after_max_tasks(new_worker: NewWorker, client: Client
     assert worker.running
 
 
+@pytest.mark.long
 def test_child_that_uses_too_much_memory_is_replaced(new_worker: NewWorker) -> None:
     """Every child uses more than the one megabyte of this test."""
     worker = new_worker(max_rss_mb=1)
@@ -282,6 +288,7 @@ def test_child_that_uses_too_much_memory_is_replaced(new_worker: NewWorker) -> N
     worker.wait_for("serves:", times=2)
 
 
+@pytest.mark.long
 def test_changed_code_is_reloaded(new_worker: NewWorker, client: Client) -> None:
     """Developers do not restart a worker by hand."""
     worker = new_worker(reload=True)
@@ -294,6 +301,7 @@ def test_changed_code_is_reloaded(new_worker: NewWorker, client: Client) -> None
     wait_until(lambda: client.tasks.run("echo", {"text": "new"}, timeout=10) == "NEW")
 
 
+@pytest.mark.long
 def test_reloaded_code_tries_the_tasks_that_its_worker_has_held(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -321,6 +329,7 @@ async def job(ctx: coordq.Context) -> None:
     handle.result(timeout=10)
 
 
+@pytest.mark.long
 def test_broken_code_can_be_corrected_during_reload(new_worker: NewWorker, client: Client) -> None:
     """A typing error must not end the worker."""
     worker = new_worker(reload=True)
@@ -386,6 +395,7 @@ def test_settings_are_passed_to_a_child_unchanged() -> None:
     assert WorkerSettings.from_dict(json.loads(json.dumps(settings.to_dict()))) == settings
 
 
+@pytest.mark.long
 def test_worker_without_redis_reports_the_address(tmp_path: Path, namespace: str) -> None:
     """A wrong address is the usual mistake."""
     worker = WorkerProcess(tmp_path, "redis://127.0.0.1:1", namespace).start(ready=False)

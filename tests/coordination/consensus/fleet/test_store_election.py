@@ -152,6 +152,7 @@ def test_without_a_majority_the_fleet_is_read_only_until_it_is_back(
         assert client.topology.get().version == 0
 
 
+@pytest.mark.long
 def test_the_leader_adapts_a_topology_through_the_store(
     new_supervisor: NewSupervisor, redis_url: str, namespace: str, etcd_url: str
 ) -> None:

@@ -85,6 +85,7 @@ def turns(session: Session) -> list[tuple[str, str, Any]]:
     return [(turn.speaker, turn.kind, turn.body) for turn in session.transcript()]
 
 
+@pytest.mark.long
 def test_turns_are_handled_in_order_by_several_processes(
     open_session: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -100,6 +101,7 @@ def test_turns_are_handled_in_order_by_several_processes(
     ]
 
 
+@pytest.mark.long
 def test_agents_ask_each_other_and_replies_are_part_of_the_session(
     open_session: Callable[..., Any],
 ) -> None:
@@ -139,6 +141,7 @@ def test_killed_handler_adds_no_turn_twice(
     assert [body for _, _, body in turns(session)] == [str(gate), "one", "two"]
 
 
+@pytest.mark.long
 def test_handlers_without_a_kind_receive_no_join_or_leave_notices(
     open_session: Callable[..., Any], client: Client, tmp_path: Path
 ) -> None:

@@ -115,6 +115,7 @@ def test_isolated_tasks_speak_ask_and_answer(
     assert [part.body for part in parts][:-1] == ["me"]
 
 
+@pytest.mark.long
 def test_a_task_without_steps_asks_again_after_a_cancel(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

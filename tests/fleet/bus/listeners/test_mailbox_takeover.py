@@ -115,6 +115,7 @@ def is_empty(client: Client, *groups: str) -> bool:
     return not any(view.unread_streams or view.in_flight for view in views)
 
 
+@pytest.mark.long
 def test_stand_in_reads_a_broadcast_once(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -138,6 +139,7 @@ def test_stand_in_reads_a_broadcast_once(
     assert report.groups[0].reason.endswith("also went to its stand-in @bob")
 
 
+@pytest.mark.long
 def test_stand_in_reads_a_broadcast_that_only_the_other_agent_may_receive(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

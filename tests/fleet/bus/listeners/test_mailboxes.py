@@ -142,6 +142,7 @@ def test_worker_starts_while_redis_is_out_of_memory(
     assert wait_until(lambda: notes("reads"), what="the message") == [["hello", "bob"]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("worker_stops", [False, True])
 def test_an_answer_in_a_session_waits_for_room(
     new_server: Callable[..., Server], *, worker_stops: bool

@@ -167,6 +167,7 @@ def test_draining_worker_finishes_running_messages_and_leaves_the_others(
     wait_until(lambda: len(notes("gated")) == 5, what="the rest")
 
 
+@pytest.mark.long
 def test_fanout_message_reaches_every_process(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
@@ -179,6 +180,7 @@ def test_fanout_message_reaches_every_process(
     assert {int(line[1]) for line in notes("told")} == set(worker.children())
 
 
+@pytest.mark.long
 def test_ordered_messages_are_handled_one_by_one(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
@@ -251,6 +253,7 @@ def test_a_message_is_given_back_uncounted_when_its_worker_stops(client: Client)
     assert [entry.attempt for entry in BusShard(client.engine).receive("g").entries] == [1]
 
 
+@pytest.mark.long
 def test_a_worker_creates_its_group_again_after_it_was_deleted(client: Client) -> None:
     """It notices at its next call, and goes on receiving."""
     agent = Agent("ada")

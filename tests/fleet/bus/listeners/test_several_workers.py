@@ -90,6 +90,7 @@ def test_blocked_listener_keeps_its_message(
     assert len(notes("began")) == 1
 
 
+@pytest.mark.long
 def test_successor_leaves_a_draining_child_its_message(
     start: Start, client: Client, notes: ReadNotes
 ) -> None:
@@ -218,7 +219,7 @@ def test_each_message_reaches_a_version_that_knows_it(
             talk.ask("ada", "anything", timeout=60)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_worker_does_not_start_a_message_that_has_reached_it_too_late(
     start: Start, client: Client, proxy: LossyProxy, notes: ReadNotes
 ) -> None:

@@ -228,6 +228,7 @@ def test_a_clean_up_that_hangs_is_stopped(
     assert not client.tasks.steps(handle.id)
 
 
+@pytest.mark.long
 @slow
 def test_a_slow_clean_up_is_not_stuck(
     client: Client, log: str, caplog: pytest.LogCaptureFixture
@@ -250,6 +251,7 @@ def test_a_slow_clean_up_is_not_stuck(
     assert "stuck" not in caplog.text
 
 
+@pytest.mark.long
 @slow
 def test_a_clean_up_goes_on_after_a_crash(client: Client, log: str, new_worker: Any) -> None:
     """A crash usually ends a task whose cancel was requested."""

@@ -85,6 +85,7 @@ def test_a_burst_tries_all_pages_of_held_tasks(
         assert [handle.describe().result for handle in handles] == ["paid"] * 7
 
 
+@pytest.mark.long
 def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[..., Server]) -> None:
     """After a failover, a task must not stay held beside a worker whose code matches."""
     server = new_server()

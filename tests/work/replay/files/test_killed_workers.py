@@ -84,6 +84,7 @@ def test_a_task_continues_with_its_files_after_its_worker_is_killed(
     assert list(tasks.disk.iterdir()) == []
 
 
+@pytest.mark.long
 def test_a_short_wait_frees_the_folder_and_an_isolated_task_is_checked(
     tasks: Tasks, new_worker: NewWorker, targets: tuple[str]
 ) -> None:
@@ -164,6 +165,7 @@ async def writer(ctx: coordq.Context, in_thread: bool) -> None:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_a_row_counts_for_the_task_that_has_written_it(
     tasks: Tasks, new_worker: NewWorker, tmp_path: Path, *, in_thread: bool

@@ -161,6 +161,7 @@ def test_a_path_that_somebody_has_prepared_is_rejected(
     assert (tree(tasks.disk), tree(outside)) == before
 
 
+@pytest.mark.long
 def test_a_task_waits_while_an_earlier_run_has_its_folder(tasks: Tasks) -> None:
     task = tasks.start(waits_with_a_file, max_attempts=1)
     path = tasks.disk / f"coordq-workspace-{task.id}"

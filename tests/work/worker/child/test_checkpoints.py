@@ -47,6 +47,7 @@ def _state(client: Client, task_id: str) -> bytes | None:
     return state
 
 
+@pytest.mark.long
 def test_checkpoint_of_a_failed_attempt_is_there_in_the_next_isolated_process(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -58,6 +59,7 @@ def test_checkpoint_of_a_failed_attempt_is_there_in_the_next_isolated_process(
     assert result == [{"first": 1}, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("task", ["late", "sync_late", "apart_late"])
 def test_checkpoint_of_a_lost_claim_stops_the_handler(
     new_worker: NewWorker, client: Client, tmp_path: Path, task: str

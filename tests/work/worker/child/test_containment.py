@@ -158,6 +158,7 @@ def test_fork_exits_with_its_handler(shared: Client, place: str, end: str, code:
     assert run(shared, place, f"fork(lambda: {end})") == code
 
 
+@pytest.mark.long
 def test_fork_that_waits_runs_no_other_task(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

@@ -84,6 +84,7 @@ def test_monkey_patching_gets_advice(client: Client, tmp_path: Path) -> None:
     assert "Move that call to a module that only your web server imports" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("isolation", ["none", "process"])
 def test_print_reaches_a_log_file_at_once(
     new_worker: NewWorker,
@@ -103,6 +104,7 @@ def test_print_reaches_a_log_file_at_once(
     worker.wait_for("working\n")
 
 
+@pytest.mark.long
 def test_failed_import_ends_the_worker_despite_its_threads(client: Client, tmp_path: Path) -> None:
     """The worker would stay for ever, serving nothing."""
     done = burst(tmp_path, client, "threading.Timer(150, print).start(); 1 / 0")

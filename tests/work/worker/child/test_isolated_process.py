@@ -228,6 +228,7 @@ def test_crash_of_the_process_is_a_failure_of_the_task(agent: Agent, how: str, r
     assert outcome_of(agent, claim_of("dies", how=how, attempt=9)).kind == "failed"
 
 
+@pytest.mark.long
 def test_process_is_killed_at_its_timeout_with_all_its_children(
     agent: Agent, tmp_path: Path
 ) -> None:
@@ -266,6 +267,7 @@ def test_isolated_task_can_be_stopped_at_once(
         wait_until(lambda pid=pid: not alive(pid), what=f"{pid} to end")  # type: ignore[misc]
 
 
+@pytest.mark.long
 def test_isolated_process_dies_with_its_worker(target: Path, tmp_path: Path) -> None:
     """Otherwise it would go on with a task that another worker has claimed."""
     program = f"""if True:
@@ -295,6 +297,7 @@ def test_limit_of_the_result_size_is_the_same(agent: Agent) -> None:
     assert (refused.kind, error_of(refused)["reason"]) == ("failed", "result-too-large")
 
 
+@pytest.mark.long
 def test_threads_that_still_run_do_not_delay_the_outcome(agent: Agent) -> None:
     """They end with their process."""
     assert outcome_of(agent, claim_of("leaves_threads")).body == b"1"
@@ -403,6 +406,7 @@ def test_tasks_share_an_interpreter_start_but_each_imports_the_application(agent
     assert not alive(first["template"])
 
 
+@pytest.mark.long
 def test_a_task_starts_with_the_current_environment(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -418,6 +422,7 @@ def test_a_task_starts_with_the_current_environment(
     assert executed(agent, steps) == ["AAA", "BBB"]
 
 
+@pytest.mark.long
 def test_a_killed_template_is_replaced(agent: Agent) -> None:
     async def steps(executor: Executor) -> list[int]:
         killed = (await start_state(executor))["template"]

@@ -60,6 +60,7 @@ def send_signal(client: Client, name: str, value: Any) -> None:
     client.engine.run(approvals_and_signals.send_signal(0, name, value, nonce=new_id()))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("task", ["parent", "sync_parent", "apart_parent"])
 def test_task_and_its_children_need_only_one_slot(
     new_worker: NewWorker, client: Client, tmp_path: Path, task: str
@@ -93,6 +94,7 @@ def test_handler_runs_again_after_each_wait(
     assert len(started(gate)) == 3
 
 
+@pytest.mark.long
 def test_suspended_task_survives_crashes_of_its_worker_and_of_redis(
     new_worker: NewWorker, new_server: Callable[..., Server], namespace: str, tmp_path: Path
 ) -> None:
@@ -115,6 +117,7 @@ def test_suspended_task_survives_crashes_of_its_worker_and_of_redis(
         assert handle.result(timeout=60) == [1, 2, 1]
 
 
+@pytest.mark.long
 def test_no_suspended_task_is_lost_when_processes_are_killed_under_load(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -186,6 +189,7 @@ def _has_slept(client: Client, task_id: str) -> bool:
     return "suspended" in kinds(client, task_id)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("task", ["greedy", "greedier", "sync_greedy"])
 def test_handler_that_catches_its_suspension_has_no_effect(
     new_worker: NewWorker, client: Client, tmp_path: Path, task: str
@@ -204,6 +208,7 @@ def test_handler_that_catches_its_suspension_has_no_effect(
         worker.wait_for("caught the exception that suspends it")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("task", ["together", "grouped"])
 def test_parallel_waits_are_handled_one_by_one(
     new_worker: NewWorker, client: Client, tmp_path: Path, task: str

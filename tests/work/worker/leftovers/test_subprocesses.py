@@ -137,6 +137,7 @@ def test_only_an_interruption_ends_subprocesses_and_only_its_own(
     assert alive(tmp_path / "daemon")
 
 
+@pytest.mark.long
 def test_tasks_use_the_terminal_and_outlast_ctrl_c(
     client: Client, tmp_path: Path, redis_url: str, namespace: str, targets: tuple[str]
 ) -> None:
@@ -234,6 +235,7 @@ def feed(pid_file: str) -> None:
 """
 
 
+@pytest.mark.long
 def test_a_program_with_an_open_stdin_outlives_its_attempt(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -253,6 +255,7 @@ def test_a_program_with_an_open_stdin_outlives_its_attempt(
     assert client.tasks.run("next_sync_user", wait_timeout=60) == "c"
 
 
+@pytest.mark.long
 def test_a_program_that_is_still_getting_its_input_is_no_helper(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

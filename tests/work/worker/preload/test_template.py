@@ -84,6 +84,7 @@ def test_each_process_is_a_fork_of_a_template_that_has_run_no_task(
     assert not alive(template_of(worker))
 
 
+@pytest.mark.long
 def test_forks_report_their_exit_codes_and_can_be_killed(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -130,6 +131,7 @@ def test_death_of_the_template_restarts_no_task(
     assert worker.stop() == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holds_gil", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_all_processes_end_with_the_parent(
     new_worker: NewWorker, client: Client, tmp_path: Path, *, holds_gil: bool
@@ -149,6 +151,7 @@ def test_all_processes_end_with_the_parent(
     wait_until(lambda: not any(map(alive, pids)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("code", "said"),
     [
