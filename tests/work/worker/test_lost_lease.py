@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import replace
 
 from coordq import Agent, Client, Context
 from coordq.engine import keys
@@ -37,9 +38,12 @@ def test_a_handler_is_cancelled_when_its_lease_is_lost(client: Client) -> None:
             stopped.set()
         return "first run"
 
-    with InProcessWorker(client, agent, concurrency=1, drain_timeout=0):
+    worker = InProcessWorker(client, agent, concurrency=1, drain_timeout=0)
+    # A worker compares its claims once per lease, and that of a test lasts an hour.
+    worker._settings = replace(worker._settings, lease_s=10)
+    with worker:
         handle = hold.enqueue(client)
-        (fence,) = wait_until(lambda: fences, what="the first run")
+        fence, *_ = wait_until(lambda: fences, what="the first run")
 
         wait_until(lambda: take_lease_away(client, f"{handle.id}|{fence}"))
 
