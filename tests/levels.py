@@ -13,11 +13,10 @@ that they miss. More cases of code that they already run belong to the integrati
 each takes only a few milliseconds. Each guarantee needs a test through the public API, which is
 quick unless it needs etcd, a model or an SDK.
 
-`.ci/run` has to end within 60 minutes on two processors, which is why costly tests are long. These
-stay in the integration level whatever they cost: the main tests of crashes, shutdowns, forks and
-security, the examples of the README and the tutorial, all console sessions, the accessibility check
-of the dashboard, and at least one test of each feature. `forms.py` gives a test a short and a long
-form.
+`.ci/run` has to end within 60 minutes on two slow processors, which is why costly tests are long.
+These stay in the integration level whatever they cost: the tests of guarantees and of stored data,
+the main tests of crashes, shutdowns, forks and security, the examples of the README and the
+tutorial, and at least one test of each feature. `forms.py` gives a test a short and a long form.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The last one is the default. The lowest allowed dependencies are tested on the first.
+          # The last one is the default. The wheel is installed on both.
           python-version: |
             3.14
             ${{ matrix.python }}

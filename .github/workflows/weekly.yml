@@ -50,6 +50,7 @@ jobs:
           - long
           - upgrade
           - alone
+          - rehearsals
           - coding-programs
           - extras
           - soak

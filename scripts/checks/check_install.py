@@ -7,8 +7,8 @@ it runs the README's first example on each given Python, and uses each extra on 
 other promised pairs of Python and platform it checks that a wheel of the server exists.
 It also runs the tests of the README's examples without extras, and those and the conformance tests
 on the lowest versions that pyproject.toml allows. It builds the source archive too, checks both
-files with twine, and runs the demo from each. --short leaves out the extras, the platforms, twine
-and the demo.
+files with twine, and runs the demo from each. --short leaves out the lowest versions, the extras,
+the platforms, twine and the demo.
 """
 
 from __future__ import annotations
@@ -477,9 +477,11 @@ def main() -> int:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         installer = Installer(Path(folder))
         checks: dict[str, Callable[[], None]] = {
-            "conformance and the README on the lowest versions": installer.check_lowest_versions,
             "the README's examples without extras": installer.check_without_extras,
         }
+        if not options.short:
+            name = "conformance and the README on the lowest versions"
+            checks[name] = installer.check_lowest_versions
         for version in options.pythons:
             name = f"the README's example on Python {version}"
             if python := find_python(version):

@@ -24,7 +24,13 @@ def name_of(session: Path) -> str:
     return str(session.relative_to(EXAMPLES).with_suffix(""))
 
 
-@pytest.mark.parametrize("session", sorted(EXAMPLES.rglob("*.console")), ids=name_of)
+SESSIONS = [
+    pytest.param(session, marks=() if session.parent.name == "tutorial" else pytest.mark.long)
+    for session in sorted(EXAMPLES.rglob("*.console"))
+]
+
+
+@pytest.mark.parametrize("session", SESSIONS, ids=name_of)
 def test_session(
     session: Path, redis_server: Server, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

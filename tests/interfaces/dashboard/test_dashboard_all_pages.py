@@ -18,7 +18,7 @@ from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
 from tests.interfaces.dashboard.test_dashboard_states import add_dead_message
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 TEMPLATES = Path(coordq.interfaces.__file__).with_name("dashboard") / "templates"
 
@@ -64,7 +64,6 @@ def one_of_each_page(addresses: list[str]) -> list[str]:
     return list(first.values())
 
 
-@pytest.mark.long
 def test_links_lead_to_every_page(addresses: list[str]) -> None:
     """No link is dead. If a new page is missing here, give it data in scripts/dashboard."""
     from coordq.interfaces.dashboard.pages import PAGES
@@ -79,7 +78,6 @@ def test_every_page_is_accessible(addresses: list[str], shop_tab: Tab) -> None:
         shop_tab.check_accessibility()
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)  # axe-core takes minutes for all pages on a busy machine
 def test_every_page_is_accessible_in_all_looks(addresses: list[str], shop_tab: Tab) -> None:
     """The same in the dark and on a phone, and for tasks in each state and lists with filters."""
@@ -95,7 +93,6 @@ def test_every_page_is_accessible_in_all_looks(addresses: list[str], shop_tab: T
             shop_tab.check_all_looks()
 
 
-@pytest.mark.long
 def test_updates_keep_every_field(addresses: list[str], shop_tab: Tab) -> None:
     """A field that an update replaces loses its text and the focus."""
     for address in one_of_each_page(addresses):
@@ -118,7 +115,6 @@ def test_a_question_is_accessible(shop_tab: Tab) -> None:
     shop_tab.check_all_looks()
 
 
-@pytest.mark.long
 def test_an_empty_page_says_what_fills_it(tab: Tab) -> None:
     """A new user sees these pages first."""
     from coordq.interfaces.dashboard.pages import NAVIGATION

@@ -12,7 +12,7 @@ from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 CLICKS_MAX = 4
 
@@ -28,7 +28,6 @@ def operator(shop_tab: Tab) -> Iterator[Tab]:
     assert 0 < shop_tab.page.evaluate("+sessionStorage.clicks") <= CLICKS_MAX
 
 
-@pytest.mark.long
 def test_finding_why_a_task_is_stuck(operator: Tab) -> None:
     """No worker takes tasks from the queue `images`."""
     operator.follow(operator.page.locator(".totals").get_by_role("link", name="Ready"))
@@ -38,7 +37,6 @@ def test_finding_why_a_task_is_stuck(operator: Tab) -> None:
     expect(operator.page.locator("#why")).to_contain_text("images")
 
 
-@pytest.mark.long
 def test_finding_the_most_expensive_step_of_a_run(operator: Tab) -> None:
     """The timeline names it, so nobody has to compare numbers."""
     operator.follow(operator.page.locator(".totals").get_by_role("link", name="Suspended"))
@@ -70,7 +68,6 @@ def test_requeueing_the_dead_letters_of_one_error(shop: Shop, operator: Tab) -> 
     assert shop.client.dead_letters.count() == others
 
 
-@pytest.mark.long
 def test_finding_the_consumer_that_holds_up_a_topic(shop: Shop, operator: Tab) -> None:
     """Another group has the larger lag, but in another topic."""
     bus = shop.client.bus

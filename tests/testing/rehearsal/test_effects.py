@@ -10,7 +10,7 @@ import pytest
 from benchmarks.state.postgres_server import PostgresServer
 from tests.testing.rehearsal.applications import rehearse_source
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 
 def test_effects_of_the_standard_library_and_httpx(received: list[str]) -> None:

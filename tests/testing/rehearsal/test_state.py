@@ -7,7 +7,7 @@ import pytest
 from coordq.testing import Rehearsal
 from tests.testing.rehearsal.applications import rehearse_source
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 
 def state_findings(report: Rehearsal) -> list[str]:
