@@ -525,7 +525,8 @@ class MessageConsumer:
         shared_crashes = max(0, received.crashes - CRASHES.SUSPECT)
         async with self._suspects.turn(record, shared_crashes=shared_crashes):
             try:
-                if not self._open:
+                # A suspect may have waited through a partition or a freeze, and be handled by now.
+                if not self._open or await consumer.has_lost(received):
                     return self._settle(consumer, claim.entry, None)
                 has_started = True
                 succeeded = await self._run(consumer, claim)

@@ -216,6 +216,14 @@ class ShardConsumer:
         self._wakeup.set()
         await flushed.wait()
 
+    async def has_lost(self, received: ReceivedEntry) -> bool:
+        """Asks whether Redis has given an entry to another consumer. False if Redis is silent."""
+        call = extend_visibility(self.shard, self._name, [received], hold_ms=self.held.hold_ms)
+        try:
+            return bool(await self._engine.run(call))
+        except CoordqError:
+            return False
+
     def read_mailboxes_of_others(self, names: Iterable[str]) -> None:
         """Sets the mailboxes of absent agents that this consumer reads as a stand-in."""
         self._others_mailboxes = tuple(sorted(names))

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
 from coordq import Agent, AsyncClient, connect_async
+from coordq.engine import keys
+from coordq.engine.codes import SUSPICION
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.publish import reply_address
 from coordq.fleet.bus.listeners.message_claim import MessageClaim
 from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
@@ -105,6 +109,28 @@ async def test_a_listener_is_stopped_when_redis_says_that_its_message_is_gone(ur
 
         await wait_until_async(lambda: executor.cancelled)
     assert set(executor.cancelled) == {(gone.key, "lost")}
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_a_suspect_starts_only_if_it_is_still_held(url: str, *, is_lost: bool) -> None:
+    """It waits for the listener's other message, and another consumer may get it meanwhile."""
+    async with consuming(url) as (client, consumer, executor):
+        await client.bus.publish_many([("t.x", 1), ("t.x", 2)])
+        suspect, other = [await executor.started.get() for _ in range(2)]
+        entry, root = suspect.entry.received, keys.root(client.namespace, suspect.shard)
+        execute = partial(client.engine.execute, suspect.shard)
+        member, note = f"{entry.place} {entry.entry_id}", f"2 {SUSPICION.SUSPECT}  "
+        await execute("HSET", f"{root}bus:delivery-notes:g", member, note)
+        executor.outcomes.put_nowait(None)
+        await wait_until_async(lambda: consumer._dispatcher._waiting, what="its next delivery")
+        if is_lost:
+            stream = bus_keys.stream(root, entry.place)
+            await execute("XCLAIM", stream, "g", "other", 0, entry.entry_id)
+
+        executor.outcomes.put_nowait(TaskOutcome("succeeded", other.id, 1, b"null"))
+
+        await wait_until_async(lambda: not consumer.busy or not executor.started.empty())
+        assert executor.started.empty() is is_lost
 
 
 async def test_a_withheld_acknowledgement_is_sent_only_by_its_call(url: str) -> None:
